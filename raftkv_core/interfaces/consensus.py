@@ -404,8 +404,8 @@ class Consensus(ABC):
     The methods are grouped by who needs them:
 
     - Every engine implements the abstract methods and `trim`, and a replicated one also `refuse_to_lead`.
-    - An engine with its own log, which never calls `ConsensusContext.open_log`, adds `surviving_log` and
-      `set_history`.
+    - An engine with its own log, which never calls `ConsensusContext.open_log`, adds `surviving_log`,
+      `set_history` and `log_space_bytes`.
     - Membership is for engines whose members can change, or must agree on who starts the cluster.
     - Diagnostics and repair serve `raftkv status`, `raftkv doctor` and the repair of a corrupt store.
     - Tuning makes a cluster faster, or lets it recover sooner.
@@ -420,6 +420,14 @@ class Consensus(ABC):
     """Size of the largest entry that the engine accepts.
 
     A node refuses to start with less than `limits.ENTRY_BYTES_MAX`.
+    """
+
+    log_space_bytes: int | None = None
+    """The free space that the engine's own log needs to continue. Set it to 0 for a log on another server.
+
+    While `ConsensusContext.directory` has this much, the node accepts writes that fit into the space of deleted keys.
+    It also holds this much back for a full disk, in the file `reserve` there. An engine that uses the node's log
+    leaves it at None. With None and a log of its own, deleting keys may not end a full disk.
     """
 
     # ---------------------------------------------------------------- every engine

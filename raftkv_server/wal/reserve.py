@@ -19,6 +19,7 @@ class Reserve:
     def __init__(self, disk: Disk, directory: Path, size: int) -> None:
         self.held_bytes = 0
         self._disk = disk
+        self.directory = directory
         self._path = directory / RESERVE_NAME
         self.size = size
 
@@ -47,7 +48,7 @@ class Reserve:
         return True
 
     def _allocate_file(self) -> None:
-        exists = self._path.name in self._disk.names(self._path.parent)
+        exists = self._path.name in self._disk.names(self.directory)
         file = self._disk.open(self._path, create=not exists)
         try:
             file.allocate(self.size)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import re
 import statistics
@@ -201,6 +202,17 @@ class BasicsContract(StorageKit):
                 ), f"scan_heads must return the keys with {_short(start)} <= key < {_short(end)}, in order"
                 assert all(head == rows[key][: max(100, len(head))] for key, head in found), (
                     "scan_heads may cut a value only after head_bytes"
+                )
+
+    def test_neighbors_are_the_rows_on_both_sides_of_a_key(self, storage: Storage) -> None:
+        """`neighbors` returns the last row below a key and the first one at or above it, unless it returns no rows."""
+        rows = sorted((key, b"%03d" % number) for number, key in enumerate(KEYS))
+        fill(storage, {"kv": dict(rows)})
+        with storage.read() as txn:
+            for key in filter(None, (*BOUNDS, *KEYS)):
+                above = bisect.bisect_left(rows, (key,))
+                assert [*txn.neighbors("kv", key)] in ([], rows[max(0, above - 1) : above + 1]), (
+                    f"neighbors must return the nearest row on each side of {_short(key)}, in order"
                 )
 
     def test_scan_sizes_gives_the_whole_lengths(self, storage: Storage) -> None:

@@ -349,7 +349,8 @@ def test_full_disk_finding_clears_when_space_is_freed(tmp_path: Path, engine: st
                 return found if found["node_id"] else None
 
             found = wait_for(finding_with_node, "a status that shows the full disk")
-            assert (found["node_id"], found["remedy"]) == (full.node_id, "Give it more space, or delete keys")
+            # The store is far smaller than the missing space, so deleting keys would not help.
+            assert (found["node_id"], found["remedy"]) == (full.node_id, "Give that node more space")
             filler.unlink()
             findings_of([], environ=outside, with_notes=False)
 

@@ -6,17 +6,29 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from raftkv_testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, ProcessKind, wait_for
 from raftkv_testing.mounts import Mounts
+from tests.robustness.engines import APART, EACH_LOG
 from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("engine", EACH_LOG)]
+
+FAILED_SYNC = {
+    "solo": "the log cannot be written, the disk failed: [Errno 5]",
+    "sidecar": "the log could not be written: input/output error",
+}
+STALLED_SYNC = {"solo": "log write blocked on disk I/O for", "sidecar": "the disk is stalled"}
+
+
+def log_writer(engine: str) -> ProcessKind:
+    """Return the kind of process that writes the Raft log."""
+    return "engine" if engine in APART else "node"
 
 
 @contextmanager
@@ -33,19 +45,19 @@ def injected(pid: int, *rules: str, output: Path) -> Iterator[None]:
 
 
 @pytest.mark.needs("strace")
-def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
-    """After an I/O error from fdatasync, the node acknowledges nothing more, logs why and exits. Restarted on a
+def test_a_failed_sync_stops_the_process_that_writes_the_log(tmp_path: Path, engine: str) -> None:
+    """After an I/O error from fdatasync, the process acknowledges nothing more, logs why and exits. Restarted on a
     working disk, it has every acknowledged write.
     """
-    with Deployment(tmp_path, storage="memory").started() as node:  # which syncs nothing but the log
-        [first] = node.pids("node")
+    with Deployment(tmp_path, storage="memory", consensus=engine).started() as node:  # which syncs only the log
+        [first] = node.pids(log_writer(engine))
         with Load(node) as load:
             load.wait_for(50)
             with injected(first, "fdatasync:error=EIO:when=20+", output=tmp_path / "strace"):
-                wait_for(lambda: first not in node.pids("node"), "the end of the node")
+                wait_for(lambda: first not in node.pids(), "the end of the process")
             node.wait_ready()
             load.wait_for(50)
-        assert "the log cannot be written, the disk failed: [Errno 5]" in node.output()
+        assert FAILED_SYNC[engine] in node.output()
         assert {status for status, _code in load.ledger.refused} <= {503, 504}
         assert load.hung == 0
         assert load.ledger.faults(rows(node)) == []
@@ -53,13 +65,13 @@ def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("strace")
-def test_requests_time_out_on_a_hung_disk(tmp_path: Path) -> None:
+def test_requests_time_out_on_a_hung_disk(tmp_path: Path, engine: str) -> None:
     """Requests end in time with a truthful outcome: unknown or not applied. Reads continue. A disk that stalls for
     `stall_s` stops the node, which has every acknowledged write after its restart.
     """
     extra = "[limits]\nrequest_timeout_s = 0.5\n[log]\nstall_s = 5.0\n"
-    with Deployment(tmp_path, storage="lmdb", extra=extra).started() as node:
-        [first] = node.pids("node")
+    with Deployment(tmp_path, storage="lmdb", consensus=engine, extra=extra).started() as node:
+        [first] = node.pids(log_writer(engine))
         with Load(node) as load:
             load.wait_for(50)
             with injected(first, "fdatasync:delay_enter=20000000:when=5+", output=tmp_path / "strace"):
@@ -69,8 +81,10 @@ def test_requests_time_out_on_a_hung_disk(tmp_path: Path) -> None:
                 )
                 assert answer.json()["outcome"] == "unknown"
                 assert node.request("GET", "/v1/kv/nothing").status == 404
-                wait_for(lambda: "log write blocked on disk I/O for" in node.output(), "a stall that is noticed")
-                os.kill(first, signal.SIGKILL)  # a blocked thread ends only when its call returns
+                wait_for(lambda: STALLED_SYNC[engine] in node.output(), "a stall that is noticed")
+                # A blocked thread ends only when its call returns.
+                with suppress(ProcessLookupError):
+                    os.kill(first, signal.SIGKILL)
             node.wait_ready()
             load.wait_for(50)
         assert load.hung == 0
@@ -94,11 +108,11 @@ def stop_before_a_storage_commit(node: Deployment, pid: int) -> bool:
     return False
 
 
-def test_requests_time_out_on_a_paused_node(tmp_path: Path) -> None:
+def test_requests_time_out_on_a_paused_node(tmp_path: Path, engine: str) -> None:
     """While it is stopped (SIGSTOP), workers answer in time that the outcome is unknown, and stale reads go on;
     afterwards everything goes on."""
     settings = "workers = 1\n[limits]\nrequest_timeout_s = 0.5\n"  # a second worker may not have found the node yet
-    with Deployment(tmp_path, storage="lmdb", extra=settings).started() as node:
+    with Deployment(tmp_path, storage="lmdb", consensus=engine, extra=settings).started() as node:
         [pid] = node.pids("node")
         with Load(node) as load:
             load.wait_for(50)
@@ -121,7 +135,7 @@ def test_requests_time_out_on_a_paused_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
-def test_frozen_file_system_stops_the_node(tmp_path: Path) -> None:
+def test_frozen_file_system_stops_the_node(tmp_path: Path, engine: str) -> None:
     """The node ends and logs why, although the kernel blocks all its threads, which touch mapped files too. After the
     restart it has every acknowledged write.
     """
@@ -129,7 +143,7 @@ def test_frozen_file_system_stops_the_node(tmp_path: Path) -> None:
         image = mounts.image(tmp_path / "disk", 1 << 30)
         extra = "[limits]\nrequest_timeout_s = 0.5\n[log]\nstall_s = 2.0\n"
         with Deployment(
-            tmp_path, storage="lmdb", data=image.path / "data", mounts=mounts, extra=extra
+            tmp_path, storage="lmdb", consensus=engine, data=image.path / "data", mounts=mounts, extra=extra
         ).started() as node:
             [first] = node.pids("node")
             assert node.request("PUT", "/v1/kv/before", b"1").status == 204

@@ -8,14 +8,17 @@ import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 
 import pytest
 
 from raftkv_client import Client
+from raftkv_core.config import LogSettings
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.mounts import Image, Mounts
+from tests.robustness.engines import ALL, EACH_LOG
 from tests.robustness.invariants import rows, unsound
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -34,6 +37,7 @@ SMALL_RESERVE = """
 reserve_bytes = 4194304
 """
 full_disk = pytest.mark.needs("root", "loop_devices", "mount")
+each_log = pytest.mark.parametrize("engine", EACH_LOG)
 
 
 class Full:
@@ -118,10 +122,12 @@ def mounts() -> Iterator[Mounts]:
 
 
 @pytest.fixture(params=["lmdb", "memory"])
-def full(tmp_path: Path, mounts: Mounts, request: pytest.FixtureRequest) -> Iterator[Full]:
+def full(tmp_path: Path, mounts: Mounts, engine: str, request: pytest.FixtureRequest) -> Iterator[Full]:
     image: Image = mounts.image(tmp_path / "disk", DISK_BYTES)
     extra = SETTINGS + (SMALL_RESERVE if request.param == "lmdb" else "")
-    node = Deployment(tmp_path, storage=request.param, extra=extra, data=image.path / "data", mounts=mounts)
+    node = Deployment(
+        tmp_path, storage=request.param, consensus=engine, extra=extra, data=image.path / "data", mounts=mounts
+    )
     with node.started():
         full = Full(node, image.seen)
         full.fill_up()
@@ -130,6 +136,7 @@ def full(tmp_path: Path, mounts: Mounts, request: pytest.FixtureRequest) -> Iter
 
 
 @full_disk
+@each_log
 def test_node_on_a_full_disk_accepts_deletes_and_recovers(full: Full) -> None:
     """Growth gets 507 and is not applied. Reads, deletes and locks keep working across kill -9 and a restart, even
     when another program takes the last byte. After enough deletes, the same process accepts growth again.
@@ -148,6 +155,58 @@ def test_node_on_a_full_disk_accepts_deletes_and_recovers(full: Full) -> None:
 
 
 @full_disk
+@pytest.mark.parametrize("engine", ALL)
+@pytest.mark.parametrize(
+    ("disk_mib", "limits"),
+    [(512, ""), (640, ""), (256, '[limits]\nspace_low_bytes = "32MiB"')],
+    ids=["smallest", "larger", "low_threshold"],
+)
+def test_deleting_keys_ends_a_full_disk_again_and_again(
+    tmp_path: Path, mounts: Mounts, engine: str, disk_mib: int, limits: str
+) -> None:
+    """With the manual's settings for small disks, the store holds about as much after each deletion as before."""
+    image = mounts.image(tmp_path / "disk", disk_mib << 20)
+    extra = f"{limits}\n[log]\nsegment_bytes = {LogSettings().segment_bytes}"
+    node = Deployment(
+        tmp_path, storage="lmdb", consensus=engine, extra=extra, data=image.path / "data", mounts=mounts
+    )
+    with node.started(), Client(f"http://127.0.0.1:{node.port}", timeout=PATIENCE_S) as client:
+        processes = node.pids("node"), node.pids("engine")
+        full = Full(node, image.seen)
+        full.fill_up()
+        half = len(full.rows) // 2
+        for _round in range(3):
+            assert client.delete_range("k") == len(full.rows)
+            full.rows.clear()
+            for number in range(half):
+                wait_for(partial(full.put, number), "growth after deletes")
+            full.fill_up()
+        assert rows(node) == full.rows
+        assert (node.pids("node"), node.pids("engine")) == processes
+
+
+@full_disk
+@each_log
+def test_stopped_node_starts_on_a_completely_full_disk(tmp_path: Path, mounts: Mounts, engine: str) -> None:
+    """Another program takes the last byte after each stop, and the node still starts and serves its keys."""
+    image = mounts.image(tmp_path / "disk", DISK_BYTES)
+    extra = SETTINGS + SMALL_RESERVE
+    node = Deployment(
+        tmp_path, storage="lmdb", consensus=engine, extra=extra, data=image.path / "data", mounts=mounts
+    )
+    with node.started():
+        full = Full(node, image.seen)
+        assert full.put(0)
+        for _start in range(2):
+            wait_for((node.data / "run" / "reserve").exists, "the reserve for the next start")
+            node.stop()
+            full.take_the_rest()
+            node.start()
+            assert rows(node) == full.rows
+
+
+@full_disk
+@each_log
 @pytest.mark.parametrize("full", ["lmdb"], indirect=True)
 def test_large_delete_on_a_full_disk_is_refused_and_succeeds_in_parts(full: Full) -> None:
     """Another program has taken the last byte, and the node never restarts."""
@@ -165,14 +224,20 @@ def test_large_delete_on_a_full_disk_is_refused_and_succeeds_in_parts(full: Full
 
 
 @full_disk
+@each_log
 @pytest.mark.parametrize("lease_count", [4, 90], ids=["large", "small"])
 def test_interleaved_leased_keys_expire_on_a_full_disk_without_a_restart(
-    tmp_path: Path, mounts: Mounts, lease_count: int
+    tmp_path: Path, mounts: Mounts, engine: str, lease_count: int
 ) -> None:
     """The node never restarts, although these removals free no page and their history exceeds the reserve."""
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     node = Deployment(
-        tmp_path, storage="lmdb", extra=SETTINGS + SMALL_RESERVE, data=image.path / "data", mounts=mounts
+        tmp_path,
+        storage="lmdb",
+        consensus=engine,
+        extra=SETTINGS + SMALL_RESERVE,
+        data=image.path / "data",
+        mounts=mounts,
     )
     with node.started():
         pid = node.pids("node")
@@ -190,14 +255,15 @@ def test_interleaved_leased_keys_expire_on_a_full_disk_without_a_restart(
         assert node.pids("node") == pid
 
 
+@each_log
 @pytest.mark.parametrize("commit_delay_ms", [100, 10_000])
-def test_full_lmdb_map_accepts_deletes_and_recovers(tmp_path: Path, commit_delay_ms: int) -> None:
+def test_full_lmdb_map_accepts_deletes_and_recovers(tmp_path: Path, engine: str, commit_delay_ms: int) -> None:
     """The same holds for [storage.lmdb] size_max, however much room the disk has. It also holds with a long commit
     delay, during which deletes take space.
     """
     limits = f"[limits]\nspace_low_bytes = 8388608\ncommit_delay_ms = {commit_delay_ms}\n"
     extra = limits + SMALL_RESERVE + "size_max = 50331648\n"
-    with Deployment(tmp_path, storage="lmdb", extra=extra).started() as node:
+    with Deployment(tmp_path, storage="lmdb", consensus=engine, extra=extra).started() as node:
         full = Full(node, tmp_path)
         full.fill_up()
         full.reads_and_deletes(range(0, 2))
@@ -267,13 +333,18 @@ def test_concurrent_large_puts_can_fill_a_small_lmdb_map(
 
 
 @full_disk
-def test_node_without_disk_space_to_replay_its_log_serves_only_stale_reads(tmp_path: Path, mounts: Mounts) -> None:
+@each_log
+def test_node_without_disk_space_to_replay_its_log_serves_only_stale_reads(
+    tmp_path: Path, mounts: Mounts, engine: str
+) -> None:
     """With reserves and disk used up, the last acknowledged writes cannot be replayed into storage. The node says so,
     serves the data it has and refuses the rest. It recovers everything by itself once there is room.
     """
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     extra = SETTINGS.replace("[limits]", "[limits]\ncommit_delay_ms = 10000") + SMALL_RESERVE
-    node = Deployment(tmp_path, storage="lmdb", extra=extra, data=image.path / "data", mounts=mounts)
+    node = Deployment(
+        tmp_path, storage="lmdb", consensus=engine, extra=extra, data=image.path / "data", mounts=mounts
+    )
     with node.started():
         full = Full(node, image.seen)
         assert full.put(0)
@@ -308,14 +379,17 @@ def answered(node: Deployment, path: str) -> Answer | None:
 
 
 @full_disk
+@each_log
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-def test_disk_without_free_inodes_counts_as_full(tmp_path: Path, mounts: Mounts, storage: str) -> None:
+def test_disk_without_free_inodes_counts_as_full(tmp_path: Path, mounts: Mounts, engine: str, storage: str) -> None:
     """Growth is 507 though bytes are free, reads and deletes go on, over kill -9 too; growth is accepted again once
     others have removed their files.
     """
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     extra = SETTINGS + (SMALL_RESERVE if storage == "lmdb" else "")
-    node = Deployment(tmp_path, storage=storage, extra=extra, data=image.path / "data", mounts=mounts)
+    node = Deployment(
+        tmp_path, storage=storage, consensus=engine, extra=extra, data=image.path / "data", mounts=mounts
+    )
     with node.started():
         full = Full(node, image.seen)
         assert all(full.put(number) for number in range(8))

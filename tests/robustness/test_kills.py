@@ -19,14 +19,15 @@ WORKERS = 2
 SETTINGS = f"workers = {WORKERS}\n"
 
 
-@pytest.fixture(scope="module", params=["lmdb", "memory"])
+@pytest.fixture(scope="module", params=[("lmdb", "solo"), ("memory", "solo"), ("lmdb", "sidecar")], ids="-".join)
 def running(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Deployment]:
-    folder = tmp_path_factory.mktemp(request.param)
-    with Deployment(folder, storage=request.param, extra=SETTINGS).started() as node:
+    storage, engine = request.param
+    folder = tmp_path_factory.mktemp(storage)
+    with Deployment(folder, storage=storage, consensus=engine, extra=SETTINGS).started() as node:
         yield node
 
 
-on_lmdb = pytest.mark.parametrize("running", ["lmdb"], indirect=True)
+on_lmdb = pytest.mark.parametrize("running", [("lmdb", "solo")], ids="-".join, indirect=True)
 
 
 @pytest.fixture

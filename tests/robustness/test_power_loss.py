@@ -18,6 +18,7 @@ import pytest
 from raftkv_testing.deployment import DEADLINE_S, Deployment
 from raftkv_testing.mounts import Image, Mounts
 from tests.integration.killing import killed_at
+from tests.robustness.engines import EACH_LOG
 from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Ledger, Load
 from tests.support.commands import raftkv
@@ -30,6 +31,7 @@ STEPS_MAX = 200
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes uninterrupted."""
 IMAGE_BYTES = 256 << 20
 """The image is sparse: only written blocks take space."""
+LOG_POINTERS = {"solo": "log/pointer", "sidecar": "consensus/raft/state.json"}
 
 SMALL = """
 [cluster.settings]
@@ -46,15 +48,19 @@ sync = {sync}
 class Machine:
     """A node whose power can be cut, with its clients' ledger across all restarts."""
 
-    def __init__(self, folder: Path, mounts: Mounts, storage: str, *, sync: bool, commit_delay_ms: int) -> None:
+    def __init__(
+        self, folder: Path, mounts: Mounts, storage: str, engine: str, *, sync: bool, commit_delay_ms: int
+    ) -> None:
         self.image: Image = mounts.image(folder / "disk", IMAGE_BYTES)
         self.node = Deployment(
             folder,
             storage=storage,
+            consensus=engine,
             extra=SMALL.format(sync=str(sync).lower(), commit_delay_ms=commit_delay_ms),
             data=self.image.path / "data",
             mounts=mounts,
         )
+        self.engine = engine
         self.ledger = Ledger()
         self.lives = 0
 
@@ -105,8 +111,8 @@ def mounts() -> Iterator[Mounts]:
 def machine(tmp_path: Path, mounts: Mounts) -> Iterator[Callable[..., Machine]]:
     made: list[Machine] = []
 
-    def make(storage: str, *, sync: bool = True, commit_delay_ms: int = 20) -> Machine:
-        made.append(Machine(tmp_path, mounts, storage, sync=sync, commit_delay_ms=commit_delay_ms))
+    def make(storage: str, engine: str, *, sync: bool = True, commit_delay_ms: int = 20) -> Machine:
+        made.append(Machine(tmp_path, mounts, storage, engine, sync=sync, commit_delay_ms=commit_delay_ms))
         return made[-1]
 
     yield make
@@ -115,8 +121,8 @@ def machine(tmp_path: Path, mounts: Mounts) -> Iterator[Callable[..., Machine]]:
 
 
 def trimmed(machine: Machine, load: Load) -> None:
-    """Return just as the log's pointer is replaced, which allows its first segments to be deleted."""
-    pointer = machine.node.data / "log" / "pointer"
+    """Return just as the file that says where the log begins is replaced, which allows its first segments to go."""
+    pointer = machine.node.data / LOG_POINTERS[machine.engine]
     load.wait_for(1)
     before = pointer.stat().st_ino
     end = time.monotonic() + DEADLINE_S
@@ -125,22 +131,26 @@ def trimmed(machine: Machine, load: Load) -> None:
         assert time.monotonic() < end, f"the log was not trimmed: {machine.node.status()}"
 
 
+@pytest.mark.parametrize("engine", EACH_LOG)
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-def test_acknowledged_writes_survive_power_loss_during_writes(machine: Callable[..., Machine], storage: str) -> None:
+def test_acknowledged_writes_survive_power_loss_during_writes(
+    machine: Callable[..., Machine], storage: str, engine: str
+) -> None:
     """Every acknowledged write survives, unknown ones may, and nothing else appears. The digest is correct."""
-    struck = machine(storage)
+    struck = machine(storage, engine)
     for round_ in range(ROUNDS):
         writes = random.Random(round_).randrange(1, 500)
         assert struck.live(lambda load, writes=writes: load.wait_for(writes)) == []
     assert struck.end() == []
 
 
+@pytest.mark.parametrize("engine", EACH_LOG)
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 def test_acknowledged_writes_survive_power_loss_after_a_log_trim(
-    machine: Callable[..., Machine], storage: str
+    machine: Callable[..., Machine], storage: str, engine: str
 ) -> None:
     """The entries of the log segments that were just deleted are safe in storage."""
-    struck = machine(storage, commit_delay_ms=5_000)  # so that each commit holds more than a segment does
+    struck = machine(storage, engine, commit_delay_ms=5_000)  # so that each commit holds more than a segment does
     for _round in range(ROUNDS):
         assert struck.live(lambda load: trimmed(struck, load), clients=3, value_bytes=300_000) == []
     assert struck.end() == []
@@ -148,7 +158,7 @@ def test_acknowledged_writes_survive_power_loss_after_a_log_trim(
 
 def test_checker_detects_lost_writes_without_sync(machine: Callable[..., Machine]) -> None:
     """With `[log] sync = false` acknowledged writes are lost, and the check that the others rely on says so."""
-    struck = machine("lmdb", sync=False, commit_delay_ms=10_000)
+    struck = machine("lmdb", "solo", sync=False, commit_delay_ms=10_000)
     struck.live(lambda load: load.wait_for(100))
     lost = struck.end()
     assert any("missing, not one of" in fault for fault in lost), "power loss took nothing that was not synced"

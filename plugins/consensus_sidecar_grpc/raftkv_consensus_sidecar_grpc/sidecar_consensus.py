@@ -88,6 +88,8 @@ class SidecarConsensus(Consensus):
 
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         self.context = context
+        # The last entry of a segment may extend it, and the next segment is allocated right afterwards.
+        self.log_space_bytes = settings.log_segment_bytes + ENTRY_BYTES_MAX
         self.fsm_service = FsmService(context, self._on_applied, settings.token_file)
         self._batcher = self.fsm_service.batcher
         self._is_watched = False

@@ -21,15 +21,17 @@ from raftkv_server.node.fsm_adapter import BeginSnapshot
 from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.disk_reserves import START_RESERVE_BYTES, DiskReserves
 from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 from raftkv_server.node.storage.log_consistency import (
     check_limits,
 )
 from raftkv_server.node.storage.non_durable_storage import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits
-from raftkv_server.node.storage.space import DiskReserves, commit_bytes_max, low_bytes_of
+from raftkv_server.node.storage.space import commit_bytes_max, low_bytes_of
 from raftkv_server.node.storage.sync_times import log_slow_sync
 from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.wal.reserve import Reserve
 
 __all__ = ["StateParts"]
 
@@ -83,7 +85,9 @@ class StateParts:
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
 
-        self.reserves = DiskReserves(self.storage, self.snapshot_file, env.free_bytes)
+        has_start_reserve = env.log_reserve_bytes > 0 and not env.is_embedded
+        start_reserve = Reserve(env.log_disk, data.run, START_RESERVE_BYTES) if has_start_reserve else None
+        self.reserves = DiskReserves(self.storage, self.snapshot_file, env.free_bytes, start_reserve)
         copies_go_to = data.storage if self.is_durable else data.streams
         self.incoming = IncomingSnapshotMonitor(
             config.node.id,

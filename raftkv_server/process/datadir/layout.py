@@ -55,6 +55,7 @@ class Layout:
         self.consensus = self.path / "consensus"
         self.streams = self.path / "streams"
         self.run = self.path / "run"
+        self.start_reserve = self.run / "reserve"
         self.resolved_file = self.run / "resolved.json"
         self.socket_file = self.run / "socket"
         self.crashes_file = self.run / "crashes"
@@ -93,31 +94,26 @@ class Layout:
             )
 
     def write_running(self, path: Path, data: bytes) -> None:
-        """Write a small file. If the disk is full, release the log's reserved space first. Raises DirectoryFull."""
+        """Write a small file. If the disk is full, release reserved space first. Raises DirectoryFull."""
         self.write_using_reserve(path, lambda: write_file(path, data))
 
     def write_using_reserve(self, path: Path, write: Callable[[], None]) -> None:
-        """Call `write` to create `path`. If the disk is full, delete the log's reserve file, and try once more.
+        """Call `write` to create `path`. While the disk is full, delete a reserve file, and try again.
 
-        That file holds no data; it only keeps disk space in reserve. Raises DirectoryFull.
+        Those files hold no data; they only keep disk space in reserve. Raises DirectoryFull.
         """
-        try:
-            write()
-        except OSError as error:
-            if error.errno not in _NO_SPACE_ERRNOS:
-                raise
-        else:
-            return
-
-        self.log_reserve.unlink(missing_ok=True)
-        try:
-            write()
-        except OSError as error:
-            if error.errno not in _NO_SPACE_ERRNOS:
-                raise
-            raise DirectoryFull(
-                f"no space left for {path}; free some space on its file system, then start again"
-            ) from error
+        reserves = [self.start_reserve, self.log_reserve]
+        while True:
+            try:
+                return write()
+            except OSError as error:
+                if error.errno not in _NO_SPACE_ERRNOS:
+                    raise
+                if not reserves:
+                    raise DirectoryFull(
+                        f"no space left for {path}; free some space on its file system, then start again"
+                    ) from error
+            reserves.pop(0).unlink(missing_ok=True)
 
     def holds_data(self) -> bool:
         """Return whether a node has ever written here: an identity file, or anything in the subdirectories."""

@@ -341,7 +341,7 @@ def test_puts_are_refused_on_a_full_disk_until_space_is_freed(run: Run, start_no
             await until(lambda: space.low)
             [alarm] = (await node.store.status())["alarms"]
             assert "node node1 has only 999 bytes of free space" in alarm
-            with pytest.raises(NoSpace, match="delete some keys"):
+            with pytest.raises(NoSpace, match="give it more space"):
                 await put(node, b"c")
             assert (await node.store.propose(commands.delete(b"a"))).payload == [1, None]
             machine = node.parts.machine

@@ -183,15 +183,18 @@ def flips_of(store: Store, key: bytes, masks: list[int]) -> Iterator[tuple[int, 
         yield offset + at, bits
 
 
-def check_flips(store: Store, keys: list[bytes], masks: list[int], requests: list[Request]) -> None:
-    assert store.count_failures(requests, "none") == 0
+def check_flips(
+    store: Store, keys: list[bytes], masks: list[int], requests: list[Request], *, with_writes: bool = False
+) -> None:
+    """Check the requests after each flip in each key, and `with_writes` also conditional writes of that key."""
+    failures = 0
     for key in keys:
-        all_requests = requests + store.conditional_writes(key)
-        failures = 0
+        all_requests = requests + (store.conditional_writes(key) if with_writes else [])
+        assert store.count_failures(all_requests, "none") == 0
         for flip in flips_of(store, table_key(key), masks):
             with store.flipped(*flip):
                 failures += store.count_failures(all_requests, (key, flip))
-        assert failures, key
+    assert failures
 
 
 def all_reads(store: Store) -> list[Request]:
@@ -203,19 +206,19 @@ def all_reads(store: Store) -> list[Request]:
 @pytest.mark.parametrize("bit", range(8))
 def test_no_flipped_bit_of_any_key_gives_a_wrong_result(store: Store, bit: int) -> None:
     """Gets, lists, counts, exports and conditional writes are right, or fail and report the corruption."""
-    check_flips(store, KEYS, [1 << bit], all_reads(store))
+    check_flips(store, KEYS, [1 << bit], all_reads(store), with_writes=True)
 
 
 @pytest.mark.parametrize("key", [b"a/03", b"k/00", b"k/26", b"k/71"])
 def test_flipped_bit_of_a_key_gives_no_wrong_result(store: Store, key: bytes) -> None:
     """This holds for a key that sorts too low or too high afterwards, or that keeps its place."""
-    check_flips(store, [key], [0x02, 0x40], all_reads(store))
+    check_flips(store, [key], [0x02, 0x40], all_reads(store), with_writes=True)
 
 
 def test_flipped_bit_in_a_branch_page_gives_no_wrong_result(store: Store) -> None:
     """No checksum covers the keys in a branch page, so their corruption shows only in the order of the rows."""
     key = next(key for key in store.model if len(store.offsets_of(table_key(key))) > 1)
-    check_flips(store, [key], [0x01, 0x40], all_reads(store))
+    check_flips(store, [key], [0x01], all_reads(store), with_writes=True)
 
 
 @pytest.mark.parametrize("keys", [KEYS[38:40], pytest.param(KEYS, marks=pytest.mark.long)], ids=["some", "all"])

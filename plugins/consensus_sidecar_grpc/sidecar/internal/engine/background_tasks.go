@@ -179,6 +179,7 @@ func (e *Engine) probeLoop(ctx context.Context) {
 		e.probeAll(ctx, probeInterval)
 		e.changed.broadcast()
 		e.checkLogSize()
+		e.checkFreeSpace()
 		select {
 		case <-ctx.Done():
 			return

@@ -78,3 +78,12 @@ func (e *Engine) SetLearnerSilenceMax(limit time.Duration) { e.learnerSilenceMax
 
 // SetIsReceiving replaces TCP's report on whether a member is receiving a snapshot. Call it before a change.
 func (e *Engine) SetIsReceiving(isReceiving func(nodeID string) bool) { e.isReceiving = isReceiving }
+
+// IndexThatFreesSegment returns the index up to which this member would trim its log on a nearly full disk.
+func (e *Engine) IndexThatFreesSegment() (uint64, error) {
+	running, err := e.requireRunning()
+	if err != nil {
+		return 0, err
+	}
+	return e.indexThatFreesSegment(running), nil
+}

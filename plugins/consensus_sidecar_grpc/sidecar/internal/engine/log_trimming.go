@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/logstore"
 )
 
 const (
@@ -19,6 +20,9 @@ const (
 	snapshotReceiverTimeout = 10 * time.Second
 	// defaultSnapshotBudget is the budget for members that are sent a snapshot, until the node sets a budget.
 	defaultSnapshotBudget = 1 << 30
+	// freeSegmentsMin is the free disk space, in segments, below which the log shrinks under its retention limit. It
+	// covers the next segment, and the reserve that the node keeps for the log.
+	freeSegmentsMin = 3
 )
 
 // ErrLogRetained means that the log was not trimmed because a member still needs it. This is not a failure.
@@ -180,6 +184,41 @@ func (e *Engine) checkLogSize() {
 	}
 }
 
+// checkFreeSpace wakes trimLoop if the log must shrink because its disk is nearly full.
+func (e *Engine) checkFreeSpace() {
+	if e.mustFreeSegment() {
+		notify(e.logTooLong)
+	}
+}
+
+// mustFreeSegment returns whether the disk is nearly full, and the log has a segment that a trim could delete.
+//
+// The node's store keeps the space of deleted keys in its own file. Without such trims, the retained entries could take
+// the rest of the disk, and the node would refuse writes however many keys are deleted.
+func (e *Engine) mustFreeSegment() bool {
+	segments, freeBytes, err := logstore.DiskUsage(logDirectory(e.config))
+	if err != nil {
+		e.logger.Debug("cannot measure the free space of the Raft log", "reason", err.Error())
+		return false
+	}
+	return segments > 1 && freeBytes < freeSegmentsMin*uint64(e.config.LogSegmentBytes)
+}
+
+// indexThatFreesSegment returns the trim index that removes a segment's worth of entries, except those that a running
+// member needs. A snapshot would hardly fit on a full disk.
+func (e *Engine) indexThatFreesSegment(running *running) uint64 {
+	first, err := e.store.FirstIndex()
+	if isLogEmpty := first == 0; err != nil || isLogEmpty {
+		return 0
+	}
+	// A log that is shorter than a segment may still span two of them, so all but its newest entry must go.
+	index := e.store.TrimIndex(1, math.MaxUint64)
+	if logBytes, segmentBytes := e.store.Metrics().Bytes, uint64(e.config.LogSegmentBytes); logBytes > segmentBytes {
+		index = e.store.TrimIndex(math.MaxUint64, logBytes-segmentBytes)
+	}
+	return e.retainForProbedMembers(running, first, index)
+}
+
 // trimLoop trims the log whenever it has grown too long, even if the node never asks for that. It trims at most once
 // in trimInterval.
 func (e *Engine) trimLoop(ctx context.Context, running *running) {
@@ -198,9 +237,13 @@ func (e *Engine) trimLoop(ctx context.Context, running *running) {
 	}
 }
 
-// trimToRetentionLimit removes the entries beyond the configured limits that no member needs, and logs a failure.
+// trimToRetentionLimit removes the entries that no member needs and that exceed the configured limits, or the space on
+// a nearly full disk. It logs a failure.
 func (e *Engine) trimToRetentionLimit(ctx context.Context, running *running) {
 	index := e.retainForLagging(e.store.TrimIndex(e.config.KeepEntries, e.config.KeepBytes))
+	if e.mustFreeSegment() {
+		index = max(index, e.indexThatFreesSegment(running))
+	}
 	if index == 0 {
 		return
 	}

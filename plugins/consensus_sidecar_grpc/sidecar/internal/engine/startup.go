@@ -31,7 +31,7 @@ var ErrDirectoryLocked = errors.New("the Raft directory is still locked by a pre
 // Open opens the log and listens for peers, which are told that Raft has not started yet. The caller serves the socket
 // to the node.
 func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults report.Faults) (*Engine, error) {
-	folder := filepath.Join(c.Directory, "log")
+	folder := logDirectory(c)
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return nil, err
 	}
@@ -56,6 +56,8 @@ func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults r
 	}
 	return e, nil
 }
+
+func logDirectory(c *config.Config) string { return filepath.Join(c.Directory, "log") }
 
 // lockDirectory takes the directory for the rest of the process's life, and waits a moment for an earlier sidecar to
 // exit. The log has its own lock, but would wait for it silently and forever.
