@@ -205,7 +205,7 @@ class BasicsContract(StorageKit):
                 )
 
     def test_neighbors_are_the_rows_on_both_sides_of_a_key(self, storage: Storage) -> None:
-        """`neighbors` returns the last row below a key and the first one at or above it, unless it returns no rows."""
+        """`neighbors` returns the last row below a key and the first one at or above it, or else no rows."""
         rows = sorted((key, b"%03d" % number) for number, key in enumerate(KEYS))
         fill(storage, {"kv": dict(rows)})
         with storage.read() as txn:

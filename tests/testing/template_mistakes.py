@@ -171,6 +171,12 @@ STORAGE = [
         [method("get", "def scan_heads(self, *a, **k): return ((key, b'') for key, _ in self.scan(*a[:3], **k))")],
     ),
     Mistake(
+        "one_neighbor",
+        "test_neighbors_are_the_rows_on_both_sides_of_a_key",
+        "on each side",
+        [method("get", "def neighbors(self, table, key): return [*self.scan(table, key, limit=1)]")],
+    ),
+    Mistake(
         "size_of_the_head",
         "test_scan_sizes_gives_the_whole_lengths",
         "whole length",

@@ -480,6 +480,28 @@ func TestLogStaysBoundedWithoutTrimCalls(t *testing.T) {
 	agree(t, c.members, "0", "goes on")
 }
 
+// On a nearly full disk, a short log is trimmed up to its newest entry, but not past a member that was just running.
+func TestFullDiskKeepsTheEntriesThatAMemberNeeds(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 3, nil)
+	shared := c.leader().mustSubmit("all have it")[0].GetIndex()
+	leader := c.leader()
+	trimIndex := func() uint64 {
+		index, err := leader.engine.IndexThatFreesSegment()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return index
+	}
+	waitFor(t, "a trim of all but the newest entry", func() bool { return trimIndex() >= shared-1 })
+
+	c.others(leader)[0].stop()
+	missed := leader.mustSubmit("missed", "newest")[0].GetIndex()
+	if index := trimIndex(); index >= missed {
+		t.Fatalf("the log would be trimmed up to %d, although a member lacks entry %d", index, missed)
+	}
+}
+
 // A removed member no longer counts; a leader transfers leadership before it is removed.
 func TestRemovedMemberNoLongerCounts(t *testing.T) {
 	t.Parallel()
