@@ -53,9 +53,10 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
     to_visit = [data]
     # The loop also visits the nested elements that it appends to the list.
     for each in to_visit:
-        if isinstance(each, bytes):
+        # A failing `isinstance` is slow, and this runs three times for each row of a list.
+        if type(each) is bytes:
             bytes_left -= len(each)
-        elif isinstance(each, Record):
+        elif type(each) is Record:
             # A record is a tuple too, but this is quicker than visiting each field.
             bytes_left -= _ELEMENT_BYTES * len(each) + len(each.value)
         elif isinstance(each, (tuple, list)):

@@ -180,7 +180,7 @@ def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", ["pysyncobj"], indirect=True)
+@on_both_engines
 def test_member_without_log_sync_repairs_a_corrupt_header(nodes):
     """The repair treats the store as LMDB's file, although the status does not claim `durable`."""
     _leader, _other, sick = start(nodes, options={"log.sync": False, "log.unsafe": True})
@@ -284,7 +284,7 @@ def test_corrupt_members_are_repaired_only_from_an_intact_one(nodes):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", ["pysyncobj"], indirect=True)
+@on_both_engines
 def test_scrub_only_reports_corruption_if_self_repair_is_off(nodes):
     """The member serves its other keys."""
     sick = start(nodes, options={"node.self_repair": False})[2]

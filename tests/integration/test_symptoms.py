@@ -163,11 +163,12 @@ def test_failing_watches_and_some_failing_writes_are_a_warning_and_count_as_serv
 
 @pytest.mark.long
 @pytest.mark.parametrize(("source", "keep_entries"), [("snapshot", 4), ("log", 10_000)])
-def test_member_that_catches_up_is_only_not_ready(tmp_path, source, keep_entries):
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
+def test_member_that_catches_up_is_only_not_ready(tmp_path, engine, source, keep_entries):
     """Reads fail there while a snapshot is installed or the log is applied, which is no critical finding."""
     (plugin := tmp_path / "faults.py").write_text(FAULTS + HOLDS_CATCH_UP)
     options = {"plugins": [str(plugin)], "log.keep_entries": keep_entries, "log.segment_bytes": 16 << 20}
-    cluster = Cluster(tmp_path, engine="pysyncobj", options=options | PATIENT)
+    cluster = Cluster(tmp_path, engine=engine, options=options | PATIENT)
     with cluster.started():
         leader, member = cluster.leader(), cluster.followers()[0]
         member.stop()

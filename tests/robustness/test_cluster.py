@@ -131,7 +131,7 @@ def test_clients_recover_from_slow_and_half_connected_members(tmp_path: Path, en
     assert outcome.pauses_s.keys() == GRAY.keys()
 
 
-@pytest.mark.parametrize("engine", IN_THE_NODE)
+@each_engine
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
 def test_dead_link_closes_peer_connections(tmp_path: Path, engine: str) -> None:

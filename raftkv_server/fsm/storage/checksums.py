@@ -187,8 +187,10 @@ class CheckedRead(ReadTransaction):
                 if last_key and (key >= last_key if reverse else key <= last_key):
                     raise _corrupt_key(table)
                 last_key = key
-                row = stored[content] if stored >= _MARK else verify_row(table, key, stored)
-                if len(row) < head_bytes and digest(key + row) != stored[checksum]:
+                row = stored[content]
+                if stored < _MARK:
+                    row = verify_row(table, key, stored)
+                elif len(row) < head_bytes and digest(key + row) != stored[checksum]:
                     self._verify_key(table, key, stored)
                 yield key, row
             self._verify_end(table, start, end, last_key, reverse=reverse)

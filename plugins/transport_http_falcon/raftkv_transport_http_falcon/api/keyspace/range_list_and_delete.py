@@ -220,7 +220,8 @@ async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -
     for first in range(0, len(rows), _STEP_ROWS):
         if first:
             await asyncio.sleep(0)
-        done += [row_of(*row, binary=binary, with_value=with_value) for row in rows[first : first + _STEP_ROWS]]
+        step = rows[first : first + _STEP_ROWS]
+        done += [row_of(key, record, binary=binary, with_value=with_value) for key, record in step]
     return done
 
 
