@@ -66,17 +66,18 @@ class RangeResource(Resource):
 
         read = req.store.range
         bytes_max = self._service.settings.page_bytes_max
+        binary = wants_msgpack(req)
+        may_send_columns = self._may_send_columns(req)
         folder_names: list[bytes] = []
         if folders is None:
             # A keys-only read in columns would lack the attributes, which the response includes.
-            options["columns"] = self._may_send_columns(req) and not keys_only
+            options["columns"] = may_send_columns and not keys_only
             page = await read_newest(
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
         else:
             page, folder_names = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
 
-        binary = wants_msgpack(req)
         revision = options.get("revision", page.info.revision)
         fields: dict[str, Any] = {"more": page.more}
         if folders is not None:
@@ -90,7 +91,10 @@ class RangeResource(Resource):
 
         resp.set_headers(read_headers(page.info))
         resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
-        await self._respond_with_page(req, resp, revision, page.rows, fields, with_value=not keys_only)
+        if may_send_columns and _respond_in_columns(resp, {"revision": revision, **fields}, page.rows):
+            return
+        rows = await _encode_rows(page.rows, binary=binary, with_value=not keys_only)
+        await respond_with(req, resp, page.rows, lambda: {"revision": revision, "rows": rows, **fields})
 
     on_head = on_get
 
@@ -103,28 +107,6 @@ class RangeResource(Resource):
     def _may_send_columns(self, req: Request) -> bool:
         """Middleware always gets rows, because it may edit their JSON, or cache a page for other clients."""
         return wants_columns(req) and not self._service.has_middleware
-
-    async def _respond_with_page(
-        self,
-        req: Request,
-        resp: Response,
-        revision: int,
-        rows: Sequence[Row],
-        rest: dict[str, Any],
-        *,
-        with_value: bool,
-    ) -> None:
-        """Respond in columns if the client and the page allow it. `rest` has the page's other fields."""
-        if self._may_send_columns(req):
-            resp.data = encode_columns({"revision": revision, **rest}, rows)
-            if resp.data is not None:
-                resp.content_type = COLUMNS
-                # Some proxies cache despite `no-store`.
-                resp.set_header("vary", "Accept")
-                return
-
-        encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
-        await respond_with(req, resp, rows, lambda: {"revision": revision, "rows": encoded_rows, **rest})
 
     @writes(
         "[remove a range of keys](#remove-a-range)",
@@ -212,6 +194,17 @@ def _last_entry(rows: Sequence[Row], folders: list[bytes], *, reverse: bool) -> 
     """Return the key or folder with which a page ends; None if the page is empty."""
     candidates = [key for key, _record in rows[-1:]] + folders[-1:]
     return min(candidates, default=None) if reverse else max(candidates, default=None)
+
+
+def _respond_in_columns(resp: Response, fields: dict[str, Any], rows: Sequence[Row]) -> bool:
+    """Respond with a page in columns, and return True, unless its rows cannot be encoded that way."""
+    resp.data = encode_columns(fields, rows)
+    if resp.data is None:
+        return False
+    resp.content_type = COLUMNS
+    # Some proxies cache despite `no-store`.
+    resp.set_header("vary", "Accept")
+    return True
 
 
 async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
