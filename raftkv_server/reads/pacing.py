@@ -23,6 +23,8 @@ STEP_COST: Final = 5_000
 _SMALL_BYTES: Final = 1 << 20
 _ELEMENT_BYTES: Final = 50
 """Encoding an element of a list or tuple takes about as long as this many bytes of a value."""
+_SEQUENCES: Final = (tuple, list)
+_RECORD_BYTES: Final = _ELEMENT_BYTES * len(Record._fields)
 
 ResultT = TypeVar("ResultT")
 
@@ -58,8 +60,8 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
             bytes_left -= len(each)
         elif type(each) is Record:
             # A record is a tuple too, but this is quicker than visiting each field.
-            bytes_left -= _ELEMENT_BYTES * len(each) + len(each.value)
-        elif isinstance(each, (tuple, list)):
+            bytes_left -= _RECORD_BYTES + len(each.value)
+        elif isinstance(each, _SEQUENCES):
             bytes_left -= _ELEMENT_BYTES * len(each)
             if bytes_left < 0:
                 break

@@ -42,6 +42,8 @@ __all__ = [
 
 CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
 _MARK: Final = bytes((CHECKSUM_MARK,))
+_CHECKSUM: Final = slice(1, CHECKSUM_BYTES)
+_CONTENT: Final = slice(CHECKSUM_BYTES, None)
 _FORMATS_WITHOUT_CHECKSUM: Final = range(1, 0x70)
 """The valid values of the first byte of a row that has no checksum.
 
@@ -178,8 +180,6 @@ class CheckedRead(ReadTransaction):
         A checksum covers the whole value, so only the order of the keys is verified for rows of `head_bytes` or more.
         """
         digest = xxh3_64_digest
-        content = slice(CHECKSUM_BYTES, None)
-        checksum = slice(1, CHECKSUM_BYTES)
         last_key = None
         try:
             self._verify_neighbors(table, end if reverse else start)
@@ -187,10 +187,10 @@ class CheckedRead(ReadTransaction):
                 if last_key and (key >= last_key if reverse else key <= last_key):
                     raise _corrupt_key(table)
                 last_key = key
-                row = stored[content]
+                row = stored[_CONTENT]
                 if stored < _MARK:
                     row = verify_row(table, key, stored)
-                elif len(row) < head_bytes and digest(key + row) != stored[checksum]:
+                elif len(row) < head_bytes and digest(key + row) != stored[_CHECKSUM]:
                     self._verify_key(table, key, stored)
                 yield key, row
             self._verify_end(table, start, end, last_key, reverse=reverse)
@@ -228,13 +228,11 @@ class CheckedRead(ReadTransaction):
         Inlines the common case of `verify_row` for speed.
         """
         digest = xxh3_64_digest
-        content = slice(CHECKSUM_BYTES, None)
-        checksum = slice(1, CHECKSUM_BYTES)
         key = None
         try:
             self._verify_neighbors(table, end if reverse else start)
             for key, stored in rows:
-                if stored >= _MARK and digest(key + (row := stored[content])) == stored[checksum]:
+                if stored >= _MARK and digest(key + (row := stored[_CONTENT])) == stored[_CHECKSUM]:
                     yield key, row
                 else:
                     yield key, verify_row(table, key, stored)
@@ -259,7 +257,7 @@ class CheckedRead(ReadTransaction):
             return ()
         rows = self._txn.neighbors(table, bound)
         for key, stored in rows:
-            if xxh3_64_digest(key + stored[CHECKSUM_BYTES:]) != stored[1:CHECKSUM_BYTES]:
+            if xxh3_64_digest(key + stored[_CONTENT]) != stored[_CHECKSUM]:
                 self._verify_key(table, key, stored, sought_key=bound)
         return rows
 
