@@ -23,6 +23,8 @@ STEP_COST: Final = 5_000
 _SMALL_BYTES: Final = 1 << 20
 _ELEMENT_BYTES: Final = 50
 """Encoding an element of a list or tuple takes about as long as this many bytes of a value."""
+_SEQUENCES: Final = (tuple, list)
+_RECORD_BYTES: Final = _ELEMENT_BYTES * len(Record._fields)
 
 ResultT = TypeVar("ResultT")
 
@@ -53,12 +55,13 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
     to_visit = [data]
     # The loop also visits the nested elements that it appends to the list.
     for each in to_visit:
-        if isinstance(each, bytes):
+        # A failing `isinstance` is slow, and this runs three times for each row of a list.
+        if type(each) is bytes:
             bytes_left -= len(each)
-        elif isinstance(each, Record):
+        elif type(each) is Record:
             # A record is a tuple too, but this is quicker than visiting each field.
-            bytes_left -= _ELEMENT_BYTES * len(each) + len(each.value)
-        elif isinstance(each, (tuple, list)):
+            bytes_left -= _RECORD_BYTES + len(each.value)
+        elif isinstance(each, _SEQUENCES):
             bytes_left -= _ELEMENT_BYTES * len(each)
             if bytes_left < 0:
                 break
