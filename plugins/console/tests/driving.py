@@ -37,7 +37,7 @@ class Store:
     def ask(self, method: str, path: str, body: bytes | None = None, name: str = "ops", **headers: str) -> Answer:
         fields = {"Authorization": f"Bearer {self.tokens[name]}"}
         fields |= {field.replace("_", "-"): value for field, value in headers.items()}
-        port = self.node.management_port if path.startswith("/v1/names") else None
+        port = self.node.management_port if path.startswith(("/v1/names", "/v1/compact")) else None
         return self.node.request(method, path, body, fields, port=port)
 
     def add_name(self, name: str, **rights: Any) -> None:
@@ -109,6 +109,9 @@ class Tab:
     def shows(self, *texts: str) -> None:
         for text in texts:
             expect(self.main).to_contain_text(text)
+
+    def on_a_phone(self) -> None:
+        self.page.set_viewport_size({"width": 390, "height": 720})
 
     def clipboard(self) -> str:
         expect(self.page.locator("#toast")).to_have_text("Copied.")

@@ -116,6 +116,7 @@ def test_overview_reports_lost_nodes_and_recovers(open_tab: Callable[[str], Tab]
     other.kill()
     expect(tab.row("node3")).to_contain_text("unreachable")
     tab.shows("2 of 3 members up", "node3 is unavailable")
+    tab.shows("Only if that member or its data cannot be brought back")
     tab.inspect("member-away")
     tab.main.get_by_role("button", name="Copy raftkv members").click()
     assert tab.clipboard() == "raftkv members replace node3 NEW_ID"
@@ -123,7 +124,7 @@ def test_overview_reports_lost_nodes_and_recovers(open_tab: Callable[[str], Tab]
     tab.shows("3 of 3 members up")
     expect(banner).to_be_empty()
     own.kill()
-    expect(banner).to_contain_text(re.compile("This data may be stale.*node1 does not respond"))
+    expect(banner).to_contain_text(re.compile("may be stale.*node1 does not respond"))
     expect(tab.main.get_by_text("Last known")).to_be_visible()
     tab.inspect("node-away")
     tab.page.get_by_role("link", name="Keys").click()

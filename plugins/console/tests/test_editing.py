@@ -225,7 +225,7 @@ def test_console_import_stores_the_same_values_as_the_cli_import(tab: Tab, store
         command = ["import", "app.json", "--prefix", f"cli-{name}/"]
         raftkv(*command, *options, "--url", store.url, "--token-file", "token", cwd=tmp_path, check=True)
         tab.go(f"folder?prefix={name}/&action=import")
-        tab.shows(f"Import into {name}/")
+        expect(tab.field("Into the folder")).to_have_value(f"{name}/")
         tab.field("Store each setting as JSON, so that text keeps its quotes").set_checked(bool(options))
         choose(tab, "app.json", text)
         tab.press("Import 6 keys")
@@ -336,7 +336,7 @@ def test_export_can_be_imported_into_another_folder(tab: Tab, store: Store) -> N
     choose(tab, "test-site (1).ndjson", store.ask("GET", "/v1/export?prefix=test-site/").body.decode())
     expect(tab.field("Leave this folder out of the file's keys")).to_have_value("test-site/")
     tab.press("Import 1 key")
-    tab.follow("Open the folder")
+    tab.shows("Imported 1 key")
     tab.follow("Import")
     choose(tab, "app.json", '{"db": {"host": "b"}}')
     tab.press("Import 1 key")

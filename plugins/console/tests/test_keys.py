@@ -111,7 +111,7 @@ def test_user_markup_is_rendered_as_text(tab: Tab, store: Store) -> None:
     store.put(markup, markup, Content_Type="text/html")
     store.ask("POST", f"/v1/locks/{quote(markup)}?ttl_s=600&holder={quote(markup)}")
     views = ("keys", "keys?search=img", *(f"{page}?key={quote(markup)}" for page in ("key", "history", "edit")))
-    for view in ("", *views, "locks", "history?prefix=%3C&revision=0"):
+    for view in ("", *views, "locks", "history?revision=0"):
         if view:
             tab.go(view)
         tab.shows(markup)
@@ -214,7 +214,7 @@ def test_folder_can_be_restored_from_the_history_page(tab: Tab, store: Store) ->
     expect(tab.main.get_by_role("alert")).to_have_count(0)
     tab.press("Restore the folder")
     tab.press("Restore")
-    expect(tab.page.locator("#toast")).to_contain_text("Restored 3 keys")
+    tab.shows("Restored 3 keys")
     assert [store.get(f"site/{name}") for name in ("theme", "gone", "extra")] == [b"dark", b"kept", None]
 
 

@@ -67,7 +67,7 @@ def test_team_sees_only_its_own_usage(open_tab: Callable[[str], Tab], store: Sto
     tab.shows("4 of 4", "7.9 KiB in 4 keys")
     expect(tab.main).not_to_contain_text("blue")
     expect(tab.main).not_to_contain_text("ops")
-    expect(tab.main.get_by_role("button")).to_have_count(0)
+    expect(tab.main.get_by_role("button")).to_have_text(["Count again"])
     tab.inspect("usage-team")
     refusal = {"status": 429, "code": "rate_limited", "detail": "wait", "outcome": "not_applied", "retryable": True}
     tab.page.route("**/v1/usage?*", lambda route: route.fulfill(status=429, json=refusal), times=1)

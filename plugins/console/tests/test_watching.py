@@ -43,7 +43,7 @@ def test_live_view_skips_a_flood_of_changes_with_a_notice(tab: Tab, store: Store
     tab.press("Pause")
     store.put_many([f"flood/{number}" for number in range(10_000)])
     tab.press("Resume")
-    tab.shows("they come faster than this page shows them")
+    tab.shows("there are more changes than this page can list")
     store.put("flood/last", "present")
     expect(tab.main.locator("tbody tr").first).to_contain_text("flood/last")
     assert tab.main.locator("tbody tr").count() <= 200

@@ -2,10 +2,10 @@
 //
 // A page is a function `(root, parameters, signal)`. It fills `root`, and stops its work when `signal` aborts.
 
-import { ApiError, events } from "./lib/api.js";
+import { afterOutage, events } from "./lib/api.js";
 import { watchConnection } from "./lib/connection.js";
 import { el, fill } from "./lib/dom.js";
-import { currentRoute, href } from "./lib/routes.js";
+import { currentRoute, go, href, takeResult } from "./lib/routes.js";
 import { hasToken, identify, me, signOut } from "./lib/session.js";
 import { clusterPage } from "./pages/cluster.js";
 import { editPage } from "./pages/edit.js";
@@ -18,7 +18,8 @@ import { locksPage } from "./pages/locks.js";
 import { signInPage } from "./pages/sign-in.js";
 import { usagePage } from "./pages/usage.js";
 import { icon } from "./parts/icons.js";
-import { button, empty, failure, heading, link, loading } from "./parts/widgets.js";
+import { announce, failure } from "./parts/outcomes.js";
+import { button, empty, heading, link, loading } from "./parts/widgets.js";
 
 const SECTIONS = {
   cluster: "Cluster",
@@ -42,7 +43,8 @@ const PAGES = new Map([
 
 const main = document.getElementById("main");
 let shown = new AbortController();
-let hasFailed = false;
+/** The user who was signed in last. Their page may show a key that the next user may not read. */
+let lastUser = null;
 
 function missingPage(root) {
   root.append(
@@ -59,7 +61,7 @@ function drawFrame(section) {
   fill(document.getElementById("navigation"), entries);
   fill(
     document.getElementById("account"),
-    me?.name && el("span", { class: "name" }, icon("user"), me.name),
+    me?.name && el("span", { class: "name" }, icon("user"), el("span", { title: me.name }, me.name)),
     me && hasToken() && button("Sign out", signOut, "quiet"),
   );
 }
@@ -67,7 +69,6 @@ function drawFrame(section) {
 function clearPage() {
   shown.abort();
   shown = new AbortController();
-  hasFailed = false;
   const root = el("div", { class: "page" });
   fill(main, root, loading());
   return [root, shown.signal];
@@ -75,26 +76,32 @@ function clearPage() {
 
 /**
  * Renders the page for the current URL. With `movesFocus`, focuses its heading, unless the page has already focused
- * one of its own elements.
+ * one of its own elements. `result` reports the action that led to this page, and gets the focus instead.
  */
-async function show(movesFocus) {
+async function show(movesFocus, result = takeResult()) {
   const [root, signal] = clearPage();
   const { name, parameters } = currentRoute();
   const [page, section] = PAGES.get(name || "cluster") ?? [missingPage];
   try {
     if (!me) await identify(signal);
+    const isAnotherUser = lastUser !== null && lastUser !== me.name;
+    lastUser = me.name;
+    if (isAnotherUser) return go(href("cluster"));
     drawFrame(section);
     await page(root, parameters, signal);
   } catch (error) {
     if (signal.aborted) return;
-    hasFailed = error instanceof ApiError && error.retryable;
+    afterOutage(error, () => show(false, result), signal);
     if (!root.querySelector("h1")) root.append(heading(SECTIONS[section] ?? "RaftKV"));
     root.append(failure(error, () => show(true)));
   }
   if (signal.aborted) return;
   root.nextSibling.remove();
   document.title = `${root.querySelector("h1").textContent} · RaftKV`;
-  if (movesFocus && !root.contains(document.activeElement)) root.querySelector("h1").focus();
+  if (result) {
+    root.querySelector(".heading").after(result);
+    announce(result);
+  } else if (movesFocus && !root.contains(document.activeElement)) root.querySelector("h1").focus();
 }
 
 events.addEventListener("unauthorized", ({ detail }) => {
@@ -104,7 +111,7 @@ events.addEventListener("unauthorized", ({ detail }) => {
   document.title = "Sign in · RaftKV";
   signInPage(root, detail, () => show(true));
 });
-events.addEventListener("reconnected", () => hasFailed && show(false));
+events.addEventListener("permissions", () => show(false));
 addEventListener("hashchange", () => show(true));
 document.getElementById("skip").addEventListener("click", () => main.focus());
 

@@ -11,7 +11,8 @@ export const nodeUrl = new URL("..", location.href).href.slice(0, -1);
 
 /**
  * Events shared by the whole console. `refused`: a request got 401. `unauthorized`: the user must sign in.
- * `reconnected`: the node is serving again.
+ * `permissions`: the user's permissions have changed. `serving`: a poll has found that the node serves.
+ * `reconnected`: the node serves again after a poll has failed.
  */
 export const events = new EventTarget();
 
@@ -86,6 +87,14 @@ export async function request(method, target, options = {}) {
 /** Sends a GET request, and returns its JSON response. The query parameters are byte strings or numbers. */
 export async function get(path, parameters, signal) {
   return (await request("GET", path + query(parameters), { signal })).answer;
+}
+
+/** Calls `retry` once the outage that caused `error` is over. Does nothing if a retry cannot help. */
+export function afterOutage(error, retry, signal) {
+  if (!error.retryable) return;
+  // A short outage can fall between two polls. Other errors, such as a rate limit, would recur at every poll.
+  const isOutage = error.code === "no_answer" || error.code === "no_leader";
+  events.addEventListener(isOutage ? "serving" : "reconnected", () => retry(), { once: true, signal });
 }
 
 export function newIdempotencyKey() {

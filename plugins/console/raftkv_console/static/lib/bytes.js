@@ -6,6 +6,7 @@ const CHUNK_BYTES = 8192;
 const SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[\x80-\xff]/g;
 const SPELLS_ESCAPE = /\\(?=x[0-9a-f]{2})/g;
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+const SPACE_AT_EDGE = /(?<=^|\/)\s+|\s+(?=$|\/)/g;
 
 export function fromArray(array) {
   let bytes = "";
@@ -44,13 +45,13 @@ export function hex(character) {
 }
 
 /**
- * Formats a byte string as one line of text. Escapes invalid UTF-8 and invisible characters, which could make one key
- * look like another.
+ * Formats a byte string as one line of text. Escapes invalid UTF-8, invisible characters, and spaces at either end of
+ * a path segment, which could make one key look like another.
  */
 export function shown(bytes) {
   const plain = bytes.replace(SPELLS_ESCAPE, escaped);
   const text = textOf(plain) ?? plain.replace(SEQUENCE, (part) => textOf(part) ?? escaped(part));
-  return visible(text);
+  return visible(text).replace(SPACE_AT_EDGE, (spaces) => escaped(fromText(spaces)));
 }
 
 export function visible(text) {

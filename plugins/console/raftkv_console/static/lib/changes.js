@@ -34,14 +34,20 @@ export async function newestRevision(prefix, signal) {
   return (await get("/v1/kv", { prefix, limit: 0 }, signal)).revision;
 }
 
+/** Fetches the oldest revision that the history has. Every key's history reports it, so `prefix` serves as a key. */
+export async function oldestRevision(prefix, signal) {
+  return (await readHistory(prefix.replace(/^\.{0,2}$/, "$&/"), { limit: 1 }, signal)).compacted;
+}
+
 /**
- * Returns `{revisions, older, hidden}`. `revisions` has up to `limit` pairs `[revision, writes]` below `before`,
+ * Returns `{revisions, older, hidden, oldest}`. `revisions` has up to `limit` pairs `[revision, writes]` below `before`,
  * newest first. `older` is the `before` for the next page, or false on the last page. A revision is skipped, and
  * counted in `hidden`, if `hides` is true for all its writes. The search stops once HIDDEN_MAX were skipped.
+ * The history has no changes up to the revision `oldest`.
  */
 export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, limit, hides }, signal) {
   let to = Math.min(before - 1, await newestRevision(prefix, signal));
-  let oldest = (await readHistory(prefix.replace(/^\.{0,2}$/, "$&/"), { limit: 1 }, signal)).compacted;
+  let oldest = await oldestRevision(prefix, signal);
   const found = [];
   let hidden = 0;
   for (let length = limit; found.length <= limit && to > oldest && hidden < HIDDEN_MAX; ) {
@@ -63,7 +69,7 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
     }
   }
   const older = found.length > limit ? found[limit - 1][0] : to > oldest && to + 1;
-  return { revisions: found.slice(0, limit), older, hidden };
+  return { revisions: found.slice(0, limit), older, hidden, oldest };
 }
 
 /** Fetches the writes that one revision made in the given key ranges. */

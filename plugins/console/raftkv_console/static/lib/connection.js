@@ -4,7 +4,7 @@ import { icon } from "../parts/icons.js";
 import { events, repeat, request } from "./api.js";
 import { el, update } from "./dom.js";
 import { clock, sentence } from "./format.js";
-import { me } from "./session.js";
+import { me, refreshPermissions } from "./session.js";
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 6000;
@@ -19,14 +19,18 @@ async function ask() {
     return;
   }
   status = (await request("GET", "/v1/status", { timeoutMs: TIMEOUT_MS })).answer;
-  if (!status.ready) throw new Error(status.reasons.join("; "));
+  // What follows a reason's colon is detail for the node's log, such as a socket error.
+  if (!status.ready) throw new Error(status.reasons.map((reason) => reason.split(": ")[0]).join("; "));
+  await refreshPermissions({ timeoutMs: TIMEOUT_MS });
 }
 
 function report(error) {
   const wasStale = isStale;
-  isStale = error !== null && error.status !== 401;
+  isStale = error !== null && error.status !== 401 && error.status !== 429;
+  const isOffline = error?.code === "no_answer";
   if (!isStale) servedAt = new Date();
   document.body.classList.toggle("stale", isStale);
+  document.body.classList.toggle("offline", isOffline);
   update(document.getElementById("banner"), isStale && banner(error));
   update(
     document.getElementById("node"),
@@ -34,10 +38,12 @@ function report(error) {
       status && [
         el("span", { class: `dot ${isStale ? "warning" : "ok"}` }),
         el("span", {}, status.node_id),
-        el("span", { class: "muted" }, isStale ? "offline" : status.version),
+        el("span", { class: "muted" }, isOffline ? "offline" : isStale ? "not ready" : status.version),
       ],
   );
-  if (wasStale && !isStale) events.dispatchEvent(new Event("reconnected"));
+  if (isStale) return;
+  events.dispatchEvent(new Event("serving"));
+  if (wasStale) events.dispatchEvent(new Event("reconnected"));
 }
 
 function banner(error) {
@@ -50,7 +56,7 @@ function banner(error) {
     el(
       "p",
       {},
-      el("strong", {}, `This data may be stale: it is from ${clock(servedAt)} or before. `),
+      el("strong", {}, `Keys and locks may be stale: they are from ${clock(servedAt)} or before. `),
       `${what} Retrying. You can also open the console on another node.`,
     ),
   );

@@ -12,7 +12,10 @@ function bytesOf(text) {
   return fromText(text);
 }
 
-/** Flattens a JSON object into `[key, version]` pairs. Nested names are joined with `/`; numbers are not rounded. */
+/**
+ * Flattens a JSON object into `[key, version]` pairs. Nested names are joined with `/`; numbers are not rounded. With
+ * `isTyped`, a name with a slash is refused, because it would be read back as nested names.
+ */
 function readSettings(text, prefix, isTyped) {
   const tokens = [...jsonTokens(text)].filter((token) => token[0] !== "\n");
   if (tokens[0][0] !== "{") throw new Error("The file must hold one object, with names and values");
@@ -32,7 +35,11 @@ function readSettings(text, prefix, isTyped) {
 
   function readObject(path) {
     while (tokens[at++] !== "}") {
-      const key = path + bytesOf(JSON.parse(tokens[at]));
+      const name = bytesOf(JSON.parse(tokens[at]));
+      if (isTyped && name.includes("/")) {
+        throw new Error(`The name ${shown(name)} has a slash. Use raftkv import --typed, which keeps such names`);
+      }
+      const key = path + name;
       at += 2;
       if (tokens[at] === "{") readObject(`${key}/`);
       else rows.push([key, readLeaf()]);
@@ -102,20 +109,22 @@ function readExport(text, name, prefix, { prunes, chooseSource }) {
   return rows.map(([key, version]) => [prefix + key.slice(source.length), version]);
 }
 
-function isExport(text, name) {
+/** Whether a file is an export. `prefersSettings()` decides for a single object, which can be read in both ways. */
+function isExport(text, name, prefersSettings) {
   if (/\.(ndjson|jsonl)$/i.test(name)) return true;
   const [line] = text.split("\n", 1);
   const first = jsonFault(line) ? {} : Object(JSON.parse(line));
   if (first.end === true && "rows" in first) return true;
   const has = (name) => name in first || `${name}_base64` in first;
-  return has("key") && has("value") && (line !== text || Object.keys(first).every((each) => FIELDS.test(each)));
+  if (!has("key") || !has("value")) return false;
+  return line !== text || (Object.keys(first).every((each) => FIELDS.test(each)) && !prefersSettings());
 }
 
 /** Parses an import file into a map from keys to versions. Throws an Error that explains why a file is invalid. */
 export function readFile(bytes, name, prefix, options) {
   const text = textOf(bytes)?.trim();
   if (text === undefined) throw new Error(`The file is not UTF-8 text. ${OTHERS}`);
-  const isLines = !text || isExport(text, name);
+  const isLines = !text || isExport(text, name, options.prefersSettings);
   const fault = !isLines && jsonFault(text);
   if (fault) throw new Error(`The file is not JSON: ${fault}. ${OTHERS}`);
   const rows = new Map();

@@ -5,9 +5,10 @@
 // the version that was read, and the version to store.
 
 import { get, newIdempotencyKey, request } from "./api.js";
-import { field, shown } from "./bytes.js";
+import { field, shown, textOf } from "./bytes.js";
 import { count, number, size } from "./format.js";
 import { isSame, MISSING, transactionOf, versionOf } from "./store.js";
+import { jsonFault } from "./text.js";
 
 const KEYS_MAX = 20_000;
 const BYTES_MAX = 64 << 20;
@@ -131,6 +132,10 @@ export async function planImport(rows, prefix, prunes, signal) {
   refuse(large, `a value of more than ${size(VALUE_BYTES_MAX)}. Split it`);
   const stored = await (prunes ? readFolder(prefix, signal) : readKeys(keys, signal));
   const wantedOf = (key) => (rows.has(key) ? { contentType: stored.of(key).contentType, ...rows.get(key) } : MISSING);
+  const keepsJsonType = (key) =>
+    !("contentType" in rows.get(key)) && stored.of(key).contentType === "application/json";
+  const notJson = keys.filter((key) => keepsJsonType(key) && jsonFault(textOf(rows.get(key).value) ?? ""));
+  refuse(notJson, "the content type of JSON, but would get plain text. Choose to store each setting as JSON");
   const all = [...new Set([...keys, ...stored.keys()])];
   const writes = all.map((key) => ({ key, seen: stored.of(key), wanted: wantedOf(key) }));
   return planOf(writes, stored.revision);

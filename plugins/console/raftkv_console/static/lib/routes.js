@@ -14,10 +14,23 @@ export function href(page, parameters = {}) {
   return `#/${page}${query(parameters)}`;
 }
 
-/** Navigates to `target`, or renders the page again if that is already the current URL. */
-export function go(target = location.hash) {
+let pendingResult = null;
+
+/**
+ * Navigates to `target`, or renders the page again if that is already the current URL. `result` is an element that
+ * reports the action that led there, and is shown below the new page's heading.
+ */
+export function go(target = location.hash, result = null) {
+  pendingResult = result;
   if (target === location.hash) dispatchEvent(new Event("hashchange"));
   else location.hash = target;
+}
+
+/** Returns the `result` of the last call of `go`, only once. */
+export function takeResult() {
+  const result = pendingResult;
+  pendingResult = null;
+  return result;
 }
 
 /** Parses the current URL into the page's name and its parameters, which are byte strings. */

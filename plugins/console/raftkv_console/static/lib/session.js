@@ -1,14 +1,19 @@
 // The signed-in user and their permissions. The node enforces permissions; the console only uses them to decide which
 // folders and actions to offer.
 
-import { events, get, token } from "./api.js";
+import { events, get, request, token } from "./api.js";
 import { fromText } from "./bytes.js";
 
 /** The response of `/v1/whoami`; null until the user has signed in. */
 export let me = null;
 
+let isSignedOut = false;
+
 events.addEventListener("refused", ({ detail }) => {
+  // Other requests fail after the first refusal. They must not replace the form that gives its reason.
+  if (isSignedOut && !hasToken()) return;
   const reason = hasToken() ? detail : null;
+  isSignedOut = true;
   me = null;
   token.forget();
   events.dispatchEvent(new CustomEvent("unauthorized", { detail: reason }));
@@ -16,15 +21,31 @@ events.addEventListener("refused", ({ detail }) => {
 
 export async function identify(signal) {
   me = await get("/v1/whoami", {}, signal);
+  isSignedOut = false;
+}
+
+/** Fetches the user's permissions again, and dispatches the event `permissions` if they have changed. */
+export async function refreshPermissions(options) {
+  const before = me;
+  const { answer } = await request("GET", "/v1/whoami", options);
+  const hasSameSession = me !== null && me === before;
+  if (!hasSameSession || permissionsOf(answer) === permissionsOf(before)) return;
+  me = answer;
+  events.dispatchEvent(new Event("permissions"));
+}
+
+function permissionsOf({ admin, metrics, backup, read, write }) {
+  return JSON.stringify([admin, metrics, backup, read, write]);
 }
 
 export function hasToken() {
   return token.get() !== null;
 }
 
-/** Discards the token and reloads the page, so that none of this user's data stays in memory. */
+/** Discards the token and reloads the console, so that none of this user's data stays in memory or in the URL. */
 export function signOut() {
   token.forget();
+  history.replaceState(null, "", location.pathname);
   location.reload();
 }
 
@@ -39,6 +60,15 @@ export function rules(right = "read") {
 
 export function mayUsePrefix(right, prefix) {
   return rules(right).some((rule) => rule.isPrefix && prefix.startsWith(rule.start));
+}
+
+/**
+ * Returns the folder that a name stands for: `shop/` for `shop`, which as a prefix would also match `shopping/`. A
+ * prefix that one of the user's permissions names stays as it is, because the console lists it as a folder.
+ */
+export function folderOf(name) {
+  const isFolder = name === "" || name.endsWith("/") || ownFolders().includes(name);
+  return isFolder ? name : `${name}/`;
 }
 
 export function mayWrite(key) {

@@ -1,12 +1,13 @@
 // The Cluster page: overall health, members, load, and the doctor's findings.
 
-import { get, repeat } from "../lib/api.js";
+import { get } from "../lib/api.js";
 import { fromText, shellWord } from "../lib/bytes.js";
 import { el, fill, update } from "../lib/dom.js";
-import { count, number, sentence, size, span } from "../lib/format.js";
+import { count, number, size, span } from "../lib/format.js";
 import { hasToken, me } from "../lib/session.js";
 import { graph, WINDOW_MS } from "../parts/graph.js";
 import { icon } from "../parts/icons.js";
+import { keepFresh } from "../parts/outcomes.js";
 import {
   badge,
   card,
@@ -17,12 +18,11 @@ import {
   labelled,
   muted,
   notice,
-  showFailure,
+  prose,
   table,
   tableRow,
 } from "../parts/widgets.js";
 
-const INTERVAL_MS = 2000;
 const VERDICTS = {
   ok: "The cluster is healthy",
   warning: "The cluster needs attention",
@@ -162,6 +162,13 @@ function membersTable({ members, asked }) {
   return table(titles, el("tbody", {}, rows), "members");
 }
 
+/** Renders a finding's command. One that removes a member is the last resort of its remedy, and says so. */
+function labelledCommand(text) {
+  const removesMember = /^raftkv members (replace|remove) /.test(text);
+  const label = removesMember ? "Only if that member or its data cannot be brought back, run:" : "Run:";
+  return [el("p", { class: "later" }, label), command(text)];
+}
+
 function findingsCard({ findings }) {
   const nothing = me.metrics
     ? notice("ok", "The doctor found nothing")
@@ -173,9 +180,9 @@ function findingsCard({ findings }) {
   const each = findings.map((finding) =>
     notice(
       finding.severity,
-      [el("span", { class: "spoken" }, `${SEVERITIES[finding.severity]}: `), finding.summary],
-      finding.remedy && el("p", {}, sentence(finding.remedy)),
-      finding.command && command(finding.command),
+      [el("span", { class: "spoken" }, `${SEVERITIES[finding.severity]}: `), prose(finding.summary)],
+      finding.remedy && el("p", {}, prose(finding.remedy)),
+      finding.command && labelledCommand(finding.command),
     ),
   );
   return card("Findings", null, each, !(each.length && me.metrics) && nothing);
@@ -218,7 +225,12 @@ export async function clusterPage(root, _parameters, signal) {
 
   async function refresh() {
     const began = performance.now();
-    const cluster = await (me.metrics ? get("/v1/cluster", {}, signal) : readBasics(signal));
+    const cluster = await (me.metrics ? get("/v1/cluster", {}, signal) : readBasics(signal)).catch((error) => {
+      body.classList.remove("current");
+      throw error;
+    });
+    // A node that cannot serve keys still reports the cluster's present state.
+    body.classList.add("current");
     const time = performance.now();
     samples = [...samples.filter((old) => time - old.time < WINDOW_MS), { ...cluster, time, tookMs: time - began }];
     const [members, findings] = [card("Members", null, membersTable(cluster)), findingsCard(cluster)];
@@ -231,5 +243,5 @@ export async function clusterPage(root, _parameters, signal) {
 
   await refresh();
   if (me.backup) root.append(backupCard(samples.at(-1).management_url));
-  repeat(refresh, INTERVAL_MS, signal, (error) => showFailure(problem, error));
+  keepFresh(problem, refresh, signal);
 }

@@ -8,23 +8,14 @@ import { me } from "../lib/session.js";
 import { MISSING, readKey } from "../lib/store.js";
 import { compact, indented, isDocument, jsonFault, readable } from "../lib/text.js";
 import { change } from "../parts/change.js";
-import {
-  attempt,
-  button,
-  checkbox,
-  confirm,
-  form,
-  heading,
-  input,
-  labelled,
-  pathHeading,
-  submit,
-} from "../parts/widgets.js";
+import { attempt } from "../parts/outcomes.js";
+import { button, checkbox, confirm, form, heading, input, labelled, pathHeading, submit } from "../parts/widgets.js";
 
 const TYPED_BYTES_MAX = 262_144;
 const FILE_BYTES_MAX = 2 << 20;
 const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
 const UNITS_S = { "": 1, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
+const TTL_DAYS_MAX = 3660;
 const DURATION = "\\s*([1-9][0-9]*) ?(s|min|m|h|d|)\\s*";
 
 /** Unsaved edits by user and URL, each with the version that it is based on. They survive navigation. */
@@ -137,6 +128,12 @@ function lifeFields(seen, draft) {
     const [, amount, unit] = time.value.match(`^${DURATION}$`) ?? [];
     return forEver.checked ? 0 : amount && amount * UNITS_S[unit];
   };
+  time.addEventListener("input", () => {
+    const isTooLong = read() > TTL_DAYS_MAX * UNITS_S.d;
+    time.setCustomValidity(
+      isTooLong ? `At most ${TTL_DAYS_MAX} d. Leave it empty for a key that never expires.` : "",
+    );
+  });
   return { time, option: seen.lease && option, read };
 }
 

@@ -7,18 +7,19 @@ import { readFile } from "../lib/files.js";
 import { count, size } from "../lib/format.js";
 import { checkAmount, planCopy, planDelete, planImport, planRename } from "../lib/plans.js";
 import { go, href, query } from "../lib/routes.js";
-import { mayUsePrefix, mayWrite, rules } from "../lib/session.js";
+import { folderOf, mayUsePrefix, mayWrite, rules } from "../lib/session.js";
 import { countKeys, entriesTable, keyRow } from "../parts/folder.js";
+import { announce, attempt, failure, load, succeed } from "../parts/outcomes.js";
 import { carryOut, consequences, undo, writeRows } from "../parts/plan.js";
 import { download } from "../parts/value.js";
 import {
-  attempt,
   button,
   card,
   checkbox,
   command,
   empty,
   form,
+  heading,
   input,
   labelled,
   link,
@@ -37,92 +38,96 @@ function commandLine(name, options, prefix) {
   return command([...words, shellWord(prefix)].filter(Boolean).join(" "));
 }
 
-/**
- * Renders the success message, with ways to undo the change. `changed` lists the affected folders in the order in
- * which to revert them; the message links to the last one.
- */
-function result(title, plan, changed, place, home) {
-  const takeBack = () => undo(place, plan.steps.flat(), () => go(href("keys", { prefix: home })));
-  const open = link(href("keys", { prefix: changed.at(-1) ?? home }), "Open the folder", "button");
-  return notice(
-    "ok",
-    `${title} ${count(plan.steps.length, "key")}`,
-    el("div", { class: "actions" }, open, button("Undo", takeBack)),
-    changed.length > 0 &&
-      el("p", { class: "later muted" }, "To undo it later, use History, or restore the state before it:"),
+/** Renders the ways to undo a plan. `changed` lists the affected folders in the order in which to revert them. */
+function waysBack(plan, changed, home) {
+  const outcome = el("div");
+  const takeBack = () => undo(outcome, plan.steps.flat(), () => go(href("keys", { prefix: home })));
+  const later = el(
+    "details",
+    {},
+    el("summary", {}, "To undo it later"),
+    el("p", { class: "muted" }, "Use History, or restore the state before this change:"),
     changed.map((folder) => commandLine("revert", `--to ${plan.revision}`, folder)),
   );
+  return [el("div", { class: "actions" }, button("Undo", takeBack)), outcome, changed.length > 0 && later];
 }
 
 /**
- * Renders a form with `fields` that previews a change and then executes it. `prepare` returns
- * `{plan, changed, check}`. The optional `check` runs after the change, and may return a warning.
+ * Renders a form with `fields` that previews a change, executes it, and then opens the page with the new state.
+ *
+ * `prepare` returns `{plan, changed, target, where, check}`. `target` is the URL of that page, and `where` ends the
+ * sentence that reports the change. The optional `check` runs after the change, and may return a warning.
  */
 async function changePage(root, prefix, [verb, done], fields, prepare) {
-  const [problem, outcome, preview] = [el("div"), el("div"), el("div")];
+  const [problem, outcome, preview] = [el("div"), el("div"), el("div", { role: "group", "aria-label": "Preview" })];
   let asked = 0;
   const clear = () => {
     for (const place of [problem, preview]) fill(place);
     return ++asked;
   };
-  const show = () =>
-    attempt(problem, async () => {
-      const mine = clear();
-      fill(outcome);
-      const { plan, changed, check } = await prepare();
-      if (mine !== asked) return; // the form has changed meanwhile
-      const forbidden = plan.steps.flat().find(({ key }) => !mayWrite(key));
-      if (forbidden) throw new Error(`Your token may not write ${shown(forbidden.key)}`);
-      const finish = async () => {
-        const summary = result(done, plan, changed, outcome, prefix);
-        summary.tabIndex = -1;
-        settings.replaceWith(summary);
-        summary.focus();
-        if (!summary.isConnected) toast(`${done} ${count(plan.steps.length, "key")}.`);
-        await attempt(problem, async () => fill(problem, await check?.()));
-      };
-      const write = async () => {
-        clear();
-        settings.inert = true;
-        await carryOut(outcome, plan, finish);
-        settings.inert = false;
-      };
-      const start = button(
-        `${verb} ${count(plan.steps.length, "key")}`,
-        write,
-        verb === "Delete" ? "danger solid" : "primary",
-      );
-      fill(
-        preview,
-        plan.steps.length
-          ? card("Preview", start, el("div", { class: "padded" }, consequences(plan)), writeRows(plan.steps.flat()))
-          : card(
-              "Preview",
-              null,
-              empty("ok", "Nothing to change"),
-              el("div", { class: "card-foot" }, consequences(plan)),
-            ),
-      );
-    });
+  const showPreview = async () => {
+    const mine = clear();
+    fill(outcome);
+    const { plan, changed, target, where = "", check } = await prepare();
+    if (mine !== asked) return; // the form has changed meanwhile
+    const forbidden = plan.steps.flat().find(({ key }) => !mayWrite(key));
+    if (forbidden) throw new Error(`Your token may not write ${shown(forbidden.key)}`);
+    const finish = async () => {
+      const warning = await check?.().catch(failure);
+      const title = `${done} ${count(plan.steps.length, "key")}${where}`;
+      succeed(outcome, target, title, warning, waysBack(plan, changed, prefix));
+    };
+    const write = async () => {
+      clear();
+      settings.inert = true;
+      await carryOut(outcome, plan, finish);
+      settings.inert = false;
+    };
+    const start = button(
+      `${verb} ${count(plan.steps.length, "key")}`,
+      write,
+      verb === "Delete" ? "danger solid" : "primary",
+    );
+    fill(
+      preview,
+      plan.steps.length
+        ? card("Preview", start, el("div", { class: "padded" }, consequences(plan)), writeRows(plan.steps.flat()))
+        : card(
+            "Preview",
+            null,
+            empty("ok", "Nothing to change"),
+            el("div", { class: "card-foot" }, consequences(plan)),
+          ),
+    );
+    if (fields.length) announce(preview);
+  };
+  const submitted = () => attempt(problem, showPreview);
   const cancel = link(href("keys", { prefix }), "Cancel", "button");
   const actions = el("div", { class: "actions" }, submit("Preview"), cancel);
-  const settings = form({ class: fields.length ? "card editor" : "", oninput: clear }, show, fields, actions);
+  const settings = form({ class: fields.length ? "card editor" : "", oninput: clear }, submitted, fields, actions);
   root.append(settings, problem, outcome, preview);
-  if (!fields.length) await show();
+  if (!fields.length) await showPreview();
 }
 
 function copyPage(root, prefix, signal, moves = false) {
   const name = input({ required: true, class: "key", value: textOf(prefix) });
   const [replacing, replaces] = checkbox("Replace keys that have another value there");
   const leftBehind = async () =>
-    (await get("/v1/kv", { prefix, limit: 1, keys_only: true }, signal)).rows.length > 0 &&
+    (await get("/v1/kv", { prefix, limit: 1, keys_only: true })).rows.length > 0 &&
     notice("warning", `Another client created keys in ${shown(prefix)} meanwhile. Rename it again to move them too.`);
   const verbs = moves ? ["Rename", "Renamed"] : ["Copy", "Copied"];
   changePage(root, prefix, verbs, [labelled(moves ? "New name" : "Copy to", name), replacing], async () => {
     const typed = fromText(name.value);
     const destination = prefix.endsWith("/") && !typed.endsWith("/") ? `${typed}/` : typed;
     const plan = await planCopy(prefix, destination, { moves, overwrites: replaces.checked }, signal);
-    return moves ? { plan, changed: [prefix, destination], check: leftBehind } : { plan, changed: [destination] };
+    const copy = {
+      plan,
+      target: href("keys", { prefix: destination }),
+      where: ` from ${shown(prefix)} to ${shown(destination)}`,
+    };
+    return moves
+      ? { ...copy, changed: [prefix, destination], check: leftBehind }
+      : { ...copy, changed: [destination] };
   });
   name.focus();
 }
@@ -130,18 +135,25 @@ function copyPage(root, prefix, signal, moves = false) {
 function renameKeyPage(root, key, signal) {
   const name = input({ required: true, class: "key", value: textOf(key) });
   const [replacing, replaces] = checkbox("Replace a key that has this name");
-  const folderOf = (path) => path.slice(0, path.lastIndexOf("/") + 1);
+  const parent = key.slice(0, key.lastIndexOf("/") + 1);
   root.append(pathHeading(key, { verb: "Rename", below: "The key moves with its value and content type." }));
-  changePage(root, folderOf(key), ["Rename", "Renamed"], [labelled("New name", name), replacing], async () => {
+  changePage(root, parent, ["Rename", "Renamed"], [labelled("New name", name), replacing], async () => {
     const typed = fromText(name.value);
-    const wanted = typed.endsWith("/") ? typed + key.slice(folderOf(key).length) : typed;
-    return { plan: await planRename(key, wanted, replaces.checked, signal), changed: [] };
+    const wanted = typed.endsWith("/") ? typed + key.slice(parent.length) : typed;
+    const plan = await planRename(key, wanted, replaces.checked, signal);
+    return {
+      plan,
+      changed: [],
+      target: href("key", { key: wanted }),
+      where: ` from ${shown(key)} to ${shown(wanted)}`,
+    };
   });
   name.focus();
 }
 
 function deletePage(root, prefix, signal) {
-  const prepare = async () => ({ plan: await planDelete(prefix, signal), changed: [prefix] });
+  const target = href("keys", { prefix });
+  const prepare = async () => ({ plan: await planDelete(prefix, signal), changed: [prefix], target });
   return changePage(root, prefix, ["Delete", "Deleted"], [], prepare);
 }
 
@@ -154,13 +166,23 @@ async function isTyped(prefix, signal) {
 }
 
 async function importPage(root, prefix, signal) {
+  const into = input({ class: "key", value: textOf(prefix) ?? shown(prefix), placeholder: "no folder" });
+  const destination = () => (into.value === into.defaultValue ? prefix : folderOf(fromText(into.value.trim())));
   const file = el("input", { type: "file", required: true });
   const [typing, typed] = checkbox("Store each setting as JSON, so that text keeps its quotes");
   const [pruning, prunes] = checkbox("Also delete the keys that the file lacks");
   typed.checked = await isTyped(prefix, signal);
+  let checkedFolder = prefix;
+
+  // These two fields appear only for a file that needs them.
   const source = input({ class: "key" });
   const sourcing = labelled("Leave this folder out of the file's keys", source);
-  file.addEventListener("change", () => sourcing.remove());
+  const [choosingFormat, isSettings] = checkbox("Read the file as settings, not as an export of one key");
+  file.addEventListener("change", () => {
+    sourcing.remove();
+    choosingFormat.remove();
+    isSettings.checked = false;
+  });
   const chooseSource = (guess) => {
     if (!sourcing.isConnected) {
       source.value = textOf(guess) ?? "";
@@ -168,19 +190,34 @@ async function importPage(root, prefix, signal) {
     }
     return fromText(source.value.replace(/[^/]$/, "$&/"));
   };
-  const fields = [labelled("An export (NDJSON), or settings as JSON", file), typing, prefix && pruning];
+  const prefersSettings = () => {
+    if (!choosingFormat.isConnected) typing.before(choosingFormat);
+    if (isSettings.checked) sourcing.remove();
+    return isSettings.checked;
+  };
+
+  const fields = [
+    labelled("An export (NDJSON), or settings as JSON", file),
+    labelled("Into the folder", into),
+    typing,
+    pruning,
+  ];
   return changePage(root, prefix, ["Import", "Imported"], fields, async () => {
+    const folder = destination();
+    if (prunes.checked && !folder) throw new Error("Name the folder in which keys may be deleted");
+    if (folder !== checkedFolder) typed.checked ||= await isTyped(folder, signal);
+    checkedFolder = folder;
     const [chosen] = file.files;
     checkAmount(0, chosen.size);
     const bytes = fromArray(new Uint8Array(await chosen.arrayBuffer()));
-    const options = { isTyped: typed.checked, prunes: prunes.checked, chooseSource };
-    const rows = readFile(bytes, chosen.name, prefix, options);
-    return { plan: await planImport(rows, prefix, prunes.checked, signal), changed: [prefix] };
+    const options = { isTyped: typed.checked, prunes: prunes.checked, chooseSource, prefersSettings };
+    const plan = await planImport(readFile(bytes, chosen.name, folder, options), folder, prunes.checked, signal);
+    return { plan, changed: [folder], target: href("keys", { prefix: folder }) };
   });
 }
 
 async function exportPage(root, prefix, signal) {
-  const [problem, total] = [el("div"), muted("")];
+  const [problem, uncounted, total] = [el("div"), el("div"), muted("")];
   const { rows, more } = await get("/v1/kv", { prefix, limit: PREVIEW_ROWS }, signal);
   const save = () =>
     attempt(problem, async () => {
@@ -195,6 +232,7 @@ async function exportPage(root, prefix, signal) {
   root.append(
     el("div", { class: "card editor" }, el("p", {}, about), commandLine("export", "--format yaml", prefix)),
     problem,
+    uncounted,
     card(
       "Preview",
       [total, button("Download", save, "primary")],
@@ -202,16 +240,16 @@ async function exportPage(root, prefix, signal) {
       more && el("div", { class: "card-foot" }, muted("These are only the first keys.")),
     ),
   );
-  countKeys(prefix, undefined, signal).then(
-    (keys) => fill(total, count(keys, "key")),
-    () => fill(total, "not counted"),
-  );
+  load(uncounted, async () => fill(total, count(await countKeys(prefix, undefined, signal), "key")), signal);
 }
 
 const ACTIONS = new Map([
   ["rename", ["Rename", (...all) => copyPage(...all, true), "Each key moves with its value and content type."]],
   ["copy", ["Copy", copyPage, "Each key is copied with its value and content type."]],
-  ["delete", ["Delete", deletePage, "You can restore it for as long as the history keeps it."]],
+  [
+    "delete",
+    ["Delete", deletePage, "For as long as the history keeps them, you can restore the keys without a lease."],
+  ],
   ["import", ["Import", importPage, "Only the keys that differ are written."]],
   ["export", ["Export", exportPage, "All keys are saved as of one revision."]],
 ]);
@@ -233,12 +271,16 @@ export function folderActions(prefix, hasKeys) {
   return links.length > 0 && el("nav", { class: "card-head tools", "aria-label": "This folder" }, links);
 }
 
-export async function folderPage(root, { prefix = "", key, action }, signal) {
+export async function folderPage(root, { prefix: name = "", key, action }, signal) {
+  const prefix = folderOf(name);
   if (key && action === "rename") return renameKeyPage(root, key, signal);
   const [title, page, about] = ACTIONS.get(action) ?? [];
   if (!page || (!prefix && action !== "import" && action !== "export")) {
     throw new Error("This link lacks a folder or a valid action");
   }
-  root.append(pathHeading(prefix, { verb: action === "import" ? "Import into" : title, below: about }));
+  // The form of an import names its folder, which the user may change.
+  root.append(
+    action === "import" ? heading(title, { below: about }) : pathHeading(prefix, { verb: title, below: about }),
+  );
   await page(root, prefix, signal);
 }

@@ -3,12 +3,18 @@
 import { fromText, shown, textOf } from "../lib/bytes.js";
 import { el } from "../lib/dom.js";
 import { go, href } from "../lib/routes.js";
-import { mayUsePrefix, rules } from "../lib/session.js";
+import { folderOf, mayUsePrefix, rules } from "../lib/session.js";
 import { folderTable } from "../parts/folder.js";
 import { icon } from "../parts/icons.js";
 import { searchCard } from "../parts/search.js";
 import { card, checkbox, empty, form, input, link, pathHeading, submit } from "../parts/widgets.js";
 import { folderActions } from "./folder.js";
+
+/** Returns what to search for in the folder `prefix`. A pasted key may begin with that folder, or end in a space. */
+function searchText(prefix, typed) {
+  const text = fromText(typed.trim() || typed);
+  return text.startsWith(prefix) ? text.slice(prefix.length) : text;
+}
 
 function searchForm(prefix, search, inValues) {
   const label = prefix ? `Search below ${shown(prefix)}` : "Search all keys";
@@ -20,7 +26,7 @@ function searchForm(prefix, search, inValues) {
   });
   const find = () => {
     const values = box.checked ? "true" : undefined;
-    go(href("keys", { prefix: prefix || undefined, search: fromText(field.value) || undefined, values }));
+    go(href("keys", { prefix: prefix || undefined, search: searchText(prefix, field.value) || undefined, values }));
   };
   const [option, box] = checkbox("Values too", { checked: inValues });
   return form(
@@ -44,7 +50,8 @@ function nothingHere(prefix) {
   return empty("keys", "No keys yet", "Create one here, or run ", el("code", {}, "raftkv put hello world"), ".");
 }
 
-export async function keysPage(root, { prefix = "", after, search = "", values }, signal) {
+export async function keysPage(root, { prefix: name = "", after, search = "", values }, signal) {
+  const prefix = folderOf(name);
   const mayCreate = mayUsePrefix("write", prefix) || rules("write").some((rule) => rule.start.startsWith(prefix));
   const actions = [
     mayUsePrefix("read", prefix) && [

@@ -1,14 +1,16 @@
 // The Live page: shows changes as they happen. It polls for one page of changes a few times a second at most, which
 // bounds its cost however busy the store is. If it falls behind, it skips ahead and reports the gap.
+// It names every revision that it leaves out, with a link to the History page.
 
 import { get, nodeUrl, repeat } from "../lib/api.js";
 import { field, fromText, shellWord, shown, textOf } from "../lib/bytes.js";
-import { newestRevision, readVersion } from "../lib/changes.js";
-import { el, fill } from "../lib/dom.js";
-import { clock, count } from "../lib/format.js";
+import { newestRevision, oldestRevision, readVersion } from "../lib/changes.js";
+import { el, fill, update } from "../lib/dom.js";
+import { clock } from "../lib/format.js";
 import { lazily } from "../lib/lazy.js";
 import { go, href } from "../lib/routes.js";
 import { ownFolders } from "../lib/session.js";
+import { showPollError } from "../parts/outcomes.js";
 import { kindBadge } from "../parts/plan.js";
 import { excerpt } from "../parts/value.js";
 import {
@@ -22,7 +24,6 @@ import {
   labelled,
   link,
   muted,
-  showFailure,
   submit,
   table,
   tableRow,
@@ -32,7 +33,8 @@ const INTERVAL_MS = 400;
 const WAIT_S = 20;
 const PAGE_CHANGES = 100;
 const ROWS_MAX = 200;
-const BEHIND_MS_MAX = 2000;
+/** How many pages the feed reads to catch up, before it skips ahead. */
+const CATCH_UP_PAGES_MAX = 5;
 const TITLES = ["Seen", "Change", "Key", "Value", "Writer", "Revision"];
 
 /** Renders one change. A delete event lacks the user, which is therefore fetched from the key's history. */
@@ -42,37 +44,65 @@ function changeRow(change, seen, whenSeen, signal) {
   const kind = kindBadge(isDelete ? "deleted" : change.version === 1 ? "created" : "changed");
   const cells = [muted(seen), kind, link(href("history", { key }), shown(key), "key"), !isDelete && excerpt(change)];
   const row = tableRow(TITLES, [...cells, change.writer, String(change.revision)]);
+  row.dataset.revision = change.revision;
   const writer = row.cells[cells.length];
   if (isDelete) {
-    whenSeen(row, () =>
-      readVersion(key, change.revision, signal).then(
-        (version) => fill(writer, version.writer),
-        (error) => fill(writer, el("span", { class: "muted", title: error.message }, "unknown")),
-      ),
+    whenSeen(
+      row,
+      async () => fill(writer, (await readVersion(key, change.revision, signal)).writer),
+      (error) => fill(writer, el("span", { class: "muted", title: error.message }, "unknown")),
     );
   }
   return row;
 }
 
+/** Renders a row about changes that are not listed. `last` is the newest revision that it concerns. */
+function gapRow(last, ...text) {
+  return el("tr", { class: "gap", "data-revision": last }, el("td", { colspan: TITLES.length }, text));
+}
+
+function revisions(first, last) {
+  return first === last ? `revision ${first}` : `revisions ${first} to ${last}`;
+}
+
 class Feed {
   rows = el("tbody");
-  /** The store's newest `revision` as sampled at `time`. The feed skips ahead if it takes too long to reach it. */
+  /** Names the revisions whose rows no longer fit. */
+  leftOut = el("p", { class: "left-out" });
+  /** The `revision` that the feed is trying to reach, where it began, and how much it has read since. */
   goal = { revision: 0 };
 
   constructor(prefix, after, pageSignal) {
-    Object.assign(this, { prefix, after, pageSignal, whenSeen: lazily(pageSignal) });
+    Object.assign(this, { prefix, after, first: after + 1, pageSignal, whenSeen: lazily(pageSignal) });
+  }
+
+  historyLink(last) {
+    return link(href("history", { prefix: this.prefix, before: last + 1 }), "See them in History");
   }
 
   add(rows) {
     this.rows.prepend(...rows.reverse());
-    while (this.rows.childElementCount > ROWS_MAX) this.rows.lastChild.remove();
+    const surplus = [...this.rows.children].slice(ROWS_MAX);
+    if (!surplus.length) return;
+    for (const row of surplus) row.remove();
+    const last = Number(surplus[0].dataset.revision);
+    const text = `Only the last ${ROWS_MAX} rows are kept, so changes of ${revisions(this.first, last)} are left out. `;
+    update(this.leftOut, text, this.historyLink(last));
   }
 
-  skipTo(revision, why) {
-    const text = `Skipped revisions ${this.after + 1} to ${revision}: ${why}. raftkv watch shows every change.`;
-    this.add([el("tr", { class: "gap" }, el("td", { colspan: TITLES.length }, text))]);
+  skipTo(revision, ...why) {
+    this.add([gapRow(revision, `Skipped ${revisions(this.after + 1, revision)}: `, why)]);
     this.after = revision;
     this.goal = { revision };
+  }
+
+  /** Starts over on a store that was replaced by one with lower revisions. */
+  async restart(signal) {
+    this.after = await newestRevision(this.prefix, signal);
+    this.first = this.after + 1;
+    this.goal = { revision: 0 };
+    fill(this.leftOut);
+    fill(this.rows, gapRow(this.first, `The store was replaced. Its changes up to ${this.after} are not listed.`));
   }
 
   async step(signal) {
@@ -81,33 +111,33 @@ class Feed {
     try {
       page = await get("/v1/changes", { prefix, after, limit: PAGE_CHANGES, wait_s: WAIT_S }, signal);
     } catch (error) {
-      if (error.code !== "compacted" && error.code !== "future_revision") throw error;
-      this.skipTo(await newestRevision(prefix, signal), "the history does not have them");
-      return;
+      if (error.code === "future_revision") return this.restart(signal);
+      if (error.code !== "compacted") throw error;
+      return this.skipTo(await oldestRevision(prefix, signal), "the history no longer has them.");
     }
     const seen = clock(new Date());
-    const hidden = page.changes.length - ROWS_MAX + 1;
-    if (hidden > 0)
-      this.add([
-        el(
-          "tr",
-          { class: "gap" },
-          el("td", { colspan: TITLES.length }, `${count(hidden, "more change")} not shown.`),
-        ),
-      ]);
-    this.add(
-      page.changes.slice(1 - ROWS_MAX).map((change) => changeRow(change, seen, this.whenSeen, this.pageSignal)),
-    );
+    // One revision can have more changes than fit. The single surplus row makes `add` report them.
+    const listed = page.changes.slice(-ROWS_MAX - 1);
+    this.add(listed.map((change) => changeRow(change, seen, this.whenSeen, this.pageSignal)));
     this.after = page.revision;
-    if (page.changes.length) await this.keepUp(signal);
+    if (page.changes.length) await this.keepUp(page.changes.length, signal);
   }
 
-  async keepUp(signal) {
-    if (this.after >= this.goal.revision) {
-      this.goal = { revision: await newestRevision(this.prefix, signal), time: performance.now() };
-    } else if (performance.now() - this.goal.time > BEHIND_MS_MAX) {
-      this.skipTo(await newestRevision(this.prefix, signal), "they come faster than this page shows them");
+  /** Skips ahead if the feed stays behind, but stops early enough to list the newest changes. */
+  async keepUp(changeCount, signal) {
+    const { goal } = this;
+    if (this.after >= goal.revision) {
+      this.goal = { revision: await newestRevision(this.prefix, signal), from: this.after, pages: 0, changes: 0 };
+      return;
     }
+    goal.pages++;
+    goal.changes += changeCount;
+    if (goal.pages < CATCH_UP_PAGES_MAX) return;
+
+    const revisionsPerChange = (this.after - goal.from) / goal.changes;
+    const last = (await newestRevision(this.prefix, signal)) - Math.ceil(PAGE_CHANGES * revisionsPerChange);
+    if (last > this.after)
+      this.skipTo(last, "there are more changes than this page can list. ", this.historyLink(last));
   }
 }
 
@@ -144,8 +174,8 @@ export async function livePage(root, { prefix = ownFolders()[0] ?? "" }, signal)
   let running = null;
 
   function report(error) {
-    showFailure(problem, error);
-    if (waiting.isConnected && feed.rows.firstChild) fill(body, table(TITLES, feed.rows, "changes"));
+    showPollError(problem, error);
+    if (waiting.isConnected && feed.rows.firstChild) fill(body, feed.leftOut, table(TITLES, feed.rows, "changes"));
   }
 
   function setRunning(runs) {

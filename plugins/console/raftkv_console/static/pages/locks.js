@@ -1,13 +1,14 @@
 // Locks, elections and semaphores with their holders and waiters, and leases.
 
-import { get, repeat, request } from "../lib/api.js";
+import { get, request } from "../lib/api.js";
 import { field, percentDecoded, percentEncoded, shown, visible } from "../lib/bytes.js";
 import { el, update } from "../lib/dom.js";
 import { ago, count, moment, span } from "../lib/format.js";
+import { LeaseContents, readOwnLeases } from "../lib/leases.js";
 import { go, href } from "../lib/routes.js";
 import { mayUsePrefix, me, rules } from "../lib/session.js";
+import { attempt, keepFresh } from "../parts/outcomes.js";
 import {
-  attempt,
   badge,
   button,
   card,
@@ -17,13 +18,11 @@ import {
   heading,
   link,
   muted,
-  showFailure,
   table,
   tableRow,
   toast,
 } from "../parts/widgets.js";
 
-const INTERVAL_MS = 2000;
 const PAGE_ROWS = 50;
 const LISTED_MAX = 10;
 /** The most keys that the node returns for one lease. */
@@ -111,11 +110,21 @@ function namesTable(kind, names, endButton) {
   return table(titles, el("tbody", {}, rows), "claims");
 }
 
-function leasesTable(leases, endButton) {
-  const titles = ["Id", "Time left", "Time to live", "Lease"];
+/** Renders the first key of a lease, and how many others it has. `contents` is undefined until they are known. */
+function heldBy(lease, contents) {
+  if (!contents) return muted("…");
+  const [first, ...others] = contents.keys;
+  if (first === undefined) return muted("no keys");
+  return [leasedKey(first, lease), others.length > 0 && muted(` and ${others.length} more`)];
+}
+
+function leasesTable(leases, contents, endButton) {
+  const titles = ["Id", "Owner", "Holds", "Time left", "Time to live", "Lease"];
   const rows = leases.map(({ lease, left_s: left, ttl_s: ttl }) =>
     tableRow(titles, [
       link(href("locks", { lease }), lease, "key"),
+      (me.admin ? contents.of(lease)?.owner : me.name) ?? muted("–"),
+      heldBy(lease, contents.of(lease)),
       [el("progress", { value: left, max: ttl, "aria-hidden": "true" }), span(left)],
       span(ttl),
       endButton(lease, `Revoke lease ${lease}`),
@@ -124,12 +133,12 @@ function leasesTable(leases, endButton) {
   return table(titles, el("tbody", {}, rows), "leases");
 }
 
-/** Renders a key that is attached to a lease. The key of a lock's holder or waiter is shown by the lock's name. */
+/** Describes a key that is attached to a lease. The key of a lock's holder or waiter is shown by the lock's name. */
 function leasedKey(key, lease) {
   const [, kind, name, id] = key.match(/^(locks|elections|semaphores)\/([^/]+)\/([0-9a-f]+)$/) ?? [];
-  if (id !== lease) return el("li", {}, "the key ", link(href("key", { key }), shown(key), "key"));
+  if (id !== lease) return ["the key ", link(href("key", { key }), shown(key), "key")];
   const text = shown(name.replace(/%2F|%25/g, percentDecoded));
-  return el("li", {}, `its claim on the ${KINDS[kind].one} `, el("span", { class: "key" }, text));
+  return [`its claim on the ${KINDS[kind].one} `, el("span", { class: "key" }, text)];
 }
 
 async function endLease(lease, signal) {
@@ -140,7 +149,7 @@ async function endLease(lease, signal) {
     el(
       "ul",
       {},
-      keys.slice(0, LISTED_MAX).map((row) => leasedKey(field(row, "key"), lease)),
+      keys.slice(0, LISTED_MAX).map((row) => el("li", {}, leasedKey(field(row, "key"), lease))),
       more > 0 && el("li", {}, keys.length < LEASE_KEYS_MAX ? "" : "at least ", count(more, "more key")),
     ),
     el("p", { class: "muted" }, "Its owner is not notified, and may still be working when the next holder starts."),
@@ -156,18 +165,20 @@ async function leasePage(root, lease, signal) {
   const end = () => attempt(outcome, async () => (await endLease(lease, signal)) && go(href("locks")));
   const title = ["Lease ", el("span", { class: "key" }, shown(lease))];
   const above = el("nav", { class: "path", "aria-label": "Back" }, link(href("locks"), "Locks"));
-  const actions = rules("write").length > 0 && button("Revoke", end, "danger");
+  const revoke = button("Revoke", end, "danger");
+  // It appears once the node has confirmed that the lease exists, and belongs to this user.
+  revoke.hidden = true;
   root.append(
-    heading(title, { above, actions, below: "Its keys are deleted when it expires or is revoked." }),
+    heading(title, { above, actions: revoke, below: "Its keys are deleted when it expires or is revoked." }),
     problem,
     outcome,
     body,
   );
 
-  async function refresh() {
+  async function showLease() {
     const { keys, left_s: left, ttl_s: ttl } = await get(`/v1/leases/${percentEncoded(lease)}`, {}, signal);
     const total = muted(`${keys.length < LEASE_KEYS_MAX ? "" : "the first "}${count(keys.length, "key")}`);
-    const items = keys.map((row) => leasedKey(field(row, "key"), lease));
+    const items = keys.map((row) => el("li", {}, leasedKey(field(row, "key"), lease)));
     const list = keys.length
       ? el("ul", { class: "padded consequences" }, items)
       : empty("keys", "It has no keys that you can see");
@@ -178,11 +189,19 @@ async function leasePage(root, lease, signal) {
     update(body, card("Keys", total, list), card("Details", null, times));
   }
 
+  async function refresh() {
+    try {
+      await showLease();
+      revoke.hidden = rules("write").length === 0;
+    } catch (error) {
+      if (error.code !== "lease_not_found") throw error;
+      revoke.hidden = true;
+      update(body, card(null, null, empty("locks", "This lease has ended", "It has expired or was revoked.")));
+    }
+  }
+
   await refresh();
-  repeat(refresh, INTERVAL_MS, signal, (error) => {
-    showFailure(problem, error);
-    if (error?.code === "lease_not_found") update(body);
-  });
+  keepFresh(problem, refresh, signal);
 }
 
 /** Returns the text for an empty list, which mentions if the user's permissions may hide entries. */
@@ -199,15 +218,19 @@ async function listsPage(root, parameters, signal) {
   const [problem, outcome, body] = [el("div"), el("div"), el("div", { class: "stack ages" })];
   root.append(heading("Locks", { below: "Who holds what, and who waits." }), problem, outcome, body);
   const end = (lease) => attempt(outcome, async () => (await endLease(lease, signal)) && refresh());
+  const contents = new LeaseContents();
 
   async function refresh() {
     const [page, ...lists] = await Promise.all([
       get("/v1/leases", { limit: PAGE_ROWS, after: parameters.leases }, signal),
       ...Object.keys(KINDS).map((kind) => readNames(kind, parameters[kind], signal)),
     ]);
-    const mayEnd = rules("write").length > 0;
+    await contents.update(page.leases, signal);
+    const isWholeList = !page.next && parameters.leases === undefined;
+    const own = me.admin || isWholeList ? page.leases : await readOwnLeases(signal);
+    const mayEnd = (lease) => me.admin || (rules("write").length > 0 && own.some((each) => each.lease === lease));
     const endButton = (lease, label) =>
-      mayEnd &&
+      mayEnd(lease) &&
       button("Revoke", () => end(lease), "quiet danger", label.includes(lease) ? label : `${label} (${lease})`);
     const cards = Object.entries(KINDS).map(([kind, { title }], index) => {
       const seesAll = mayUsePrefix("read", `${kind}/`);
@@ -231,13 +254,11 @@ async function listsPage(root, parameters, signal) {
       body,
       cards,
       page.leases.length
-        ? card(title, null, leasesTable(page.leases, endButton), pages)
+        ? card(title, null, leasesTable(page.leases, contents, endButton), pages)
         : card(title, muted("None"), pages),
     );
   }
 
   await refresh();
-  // Do not refresh while a dialog is open: the focus must return to the button that opened it.
-  const step = async () => root.querySelector("dialog") || refresh();
-  repeat(step, INTERVAL_MS, signal, (error) => showFailure(problem, error));
+  keepFresh(problem, refresh, signal);
 }

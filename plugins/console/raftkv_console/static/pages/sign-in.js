@@ -2,19 +2,27 @@
 
 import { token } from "../lib/api.js";
 import { el } from "../lib/dom.js";
-import { sentence } from "../lib/format.js";
-import { form, input, labelled, notice, submit } from "../parts/widgets.js";
+import { form, input, labelled, notice, prose, submit } from "../parts/widgets.js";
+
+/** Tokens are often copied together with the start of their HTTP header. */
+const HEADER_START = /^\s*(Authorization:\s*)?Bearer\s+/i;
 
 /** `refusal` is the error with which the node rejected the previous token, or null. */
 export function signInPage(root, refusal, proceed) {
   const field = input({
     type: "password",
     required: true,
-    pattern: "\\s*[!-~]+\\s*",
     "aria-describedby": "about-token",
+    oninput: () => field.setCustomValidity(""),
   });
   const signIn = () => {
-    token.set(field.value.trim());
+    const typed = field.value.replace(HEADER_START, "").trim();
+    if (!/^[!-~]+$/.test(typed)) {
+      field.setCustomValidity("A token is one word of ASCII characters. Paste only the token.");
+      field.reportValidity();
+      return;
+    }
+    token.set(typed);
     proceed();
   };
   root.append(
@@ -26,7 +34,7 @@ export function signInPage(root, refusal, proceed) {
         "div",
         { id: "about-token" },
         refusal
-          ? notice("critical", "The token was not accepted", el("p", {}, sentence(refusal.message)))
+          ? notice("critical", "The token was not accepted", el("p", {}, prose(refusal.message)))
           : el(
               "p",
               { class: "muted" },

@@ -1,27 +1,17 @@
 // The Usage page: traffic by user, as in `raftkv top`; quotas; and space by folder, as in `raftkv du`.
 
-import { get, paced, repeat, rest } from "../lib/api.js";
+import { get, paced, rest } from "../lib/api.js";
 import { field, percentDecoded, shown, visible } from "../lib/bytes.js";
-import { el, update } from "../lib/dom.js";
-import { count, number, size } from "../lib/format.js";
+import { el, fill, update } from "../lib/dom.js";
+import { clock, count, number, size } from "../lib/format.js";
 import { href } from "../lib/routes.js";
-import { mayUsePrefix, me, readableParts } from "../lib/session.js";
+import { folderOf, mayUsePrefix, me, readableParts } from "../lib/session.js";
 import { entryLink } from "../parts/folder.js";
 import { editQuota, editRates, prefixName } from "../parts/limits.js";
-import {
-  attempt,
-  badge,
-  button,
-  card,
-  heading,
-  link,
-  muted,
-  showFailure,
-  table,
-  tableRow,
-} from "../parts/widgets.js";
+import { attempt, keepFresh, load, showPollError } from "../parts/outcomes.js";
+import { badge, button, card, empty, heading, link, muted, table, tableRow } from "../parts/widgets.js";
 
-const INTERVAL_MS = 2000;
+const RETRY_INTERVAL_MS = 2000;
 const ROWS_MAX = 50;
 const FOLDERS_MAX = 20_000;
 const WARNING_SHARE = 0.8;
@@ -69,7 +59,8 @@ function trafficCards(top, limit) {
       gauge(row.reads, row.limits.reads),
       row.refusals ? badge(number(row.refusals), "critical") : "0",
       gauge(row.watches, row.limits.watches),
-      gauge(row.leases, row.limits.leases),
+      // The node counts leases only for users.
+      row.name ? gauge(row.leases, row.limits.leases) : muted("not counted"),
     ],
     ({ name }) => name && button("Edit", () => limit(name), "quiet", `Limits of ${name}`),
   );
@@ -105,7 +96,8 @@ function quotasCard(quotas, limit) {
   return card("Quotas", extra, rows);
 }
 
-function foldersCard(prefix, folders, state, limit) {
+/** Renders the usage by folder. `state` says how complete the count is, and `recount` is a button or null. */
+function foldersCard(prefix, folders, { state, recount, limit }) {
   const total = folders.reduce((sum, row) => sum + row.bytes, 0);
   const keys = folders.reduce((sum, row) => sum + row.keys, 0);
   const rows = listing(
@@ -121,7 +113,9 @@ function foldersCard(prefix, folders, state, limit) {
     (row) =>
       row.prefix !== prefix && button("Quota", () => limit(row.prefix), "quiet", `Quota on ${shown(row.prefix)}`),
   );
-  return card("Folders", muted(`${size(total)} in ${count(keys, "key")}${state}`), rows);
+  const leftOut = !mayUsePrefix("read", prefix) && muted("Only the folders that your token may read are counted.");
+  const summary = muted(`${size(total)} in ${count(keys, "key")}${state}`);
+  return card("Folders", [summary, recount], rows, leftOut && el("div", { class: "card-foot" }, leftOut));
 }
 
 /** Fetches one page of `/v1/usage`, and retries while the user is rate-limited. */
@@ -131,19 +125,23 @@ async function readPage(prefix, after, signal) {
       return await get("/v1/usage", { prefix, after }, signal);
     } catch (error) {
       if (error.status !== 429) throw error;
-      await rest(INTERVAL_MS, signal);
+      await rest(RETRY_INTERVAL_MS, signal);
     }
   }
 }
 
+function readableFolders(prefix) {
+  return readableParts(prefix).filter((part) => part.isPrefix);
+}
+
 /**
- * Sums the usage by folder, and calls `show` after each page. A user who may not read all of `prefix` gets one row
- * for each prefix that they may read.
+ * Sums the usage by folder, and calls `show` with the sums after each page. A user who may not read all of `prefix`
+ * gets one row for each prefix that they may read. Returns `{rows, isComplete}`.
  */
 async function countFolders(prefix, show, signal) {
   const isWhole = mayUsePrefix("read", prefix);
   const sums = new Map();
-  for (const { start } of readableParts(prefix).filter((part) => part.isPrefix)) {
+  for (const { start } of readableFolders(prefix)) {
     let after;
     do {
       const page = await paced(() => readPage(start, after, signal), 0, signal);
@@ -153,21 +151,47 @@ async function countFolders(prefix, show, signal) {
         sums.set(folder, { prefix: folder, keys: sum.keys + row.keys, bytes: sum.bytes + row.bytes });
       }
       after = page.next && percentDecoded(page.next.match(/[?&]after=([^&]*)/)[1]);
-      if (after && sums.size >= FOLDERS_MAX)
-        return show([...sums.values()], ", then too many folders: use raftkv du");
-      show([...sums.values()], " so far");
+      if (after && sums.size >= FOLDERS_MAX) return { rows: [...sums.values()], isComplete: false };
+      show([...sums.values()]);
     } while (after);
   }
-  show([...sums.values()], "");
+  return { rows: [...sums.values()], isComplete: true };
 }
 
-export async function usagePage(root, { prefix = "" }, signal) {
-  const [problem, uncounted, folders] = [el("div"), el("div"), el("div", { class: "ages" })];
+/** Returns the elements for the usage by folder. A count reads every key, so it is repeated only on request. */
+function folderUsage(prefix, limit, signal) {
+  if (!readableFolders(prefix).length) {
+    return [card("Folders", null, empty("locks", "Your token may read no folder here, so nothing is counted"))];
+  }
+  const [problem, place] = [el("div"), el("div", { class: "ages" })];
+  const start = () => load(problem, countAll, signal);
+
+  async function countAll() {
+    const began = new Date();
+    const show = (rows, state, recount) => update(place, foldersCard(prefix, rows, { state, recount, limit }));
+    update(place, card("Folders", muted("Counting…")));
+    try {
+      const { rows, isComplete } = await countFolders(prefix, (some) => show(some, " so far"), signal);
+      const state = isComplete ? `, as of ${clock(began)}` : ", then too many folders: use raftkv du";
+      show(rows, state, button("Count again", start, "chip"));
+    } catch (error) {
+      fill(place);
+      throw error;
+    }
+  }
+
+  start();
+  return [problem, place];
+}
+
+export async function usagePage(root, { prefix: name = "" }, signal) {
+  const prefix = folderOf(name);
+  const problem = el("div");
   const [traffic, limits] = [el("div", { class: "stack ages" }), el("div", { class: "ages" })];
   const above = prefix && el("nav", { class: "path", "aria-label": "Back" }, link(href("usage"), "Usage"));
   const title = prefix ? ["Usage of ", el("span", { class: "key" }, shown(prefix))] : "Usage";
   const below = me.admin ? "Who uses how much, and their limits." : "What you use, and your limits.";
-  root.append(heading(title, { above, below }), problem, traffic, limits, uncounted, folders);
+  root.append(heading(title, { above, below }), problem, traffic, limits);
 
   // Buttons are reused across refreshes, so they look up their row's current data when clicked.
   let [top, quotas] = [null, []];
@@ -188,10 +212,8 @@ export async function usagePage(root, { prefix = "" }, signal) {
   }
 
   const refresh = () => Promise.all([refreshQuotas(), prefix || refreshTraffic()]);
-  await attempt(problem, refresh); // a rate-limited user can still see their traffic
-  const show = (rows, state) => update(folders, foldersCard(prefix, rows, state, limitPrefix));
-  attempt(uncounted, () => countFolders(prefix, show, signal));
-  // Do not refresh while a dialog is open: the focus must return to the button that opened it.
-  const step = async () => root.querySelector("dialog") || refresh();
-  repeat(step, INTERVAL_MS, signal, (error) => showFailure(problem, error));
+  // A rate-limited user can still see their traffic, so an error does not fail the whole page.
+  await refresh().catch((error) => showPollError(problem, error));
+  root.append(...folderUsage(prefix, limitPrefix, signal));
+  keepFresh(problem, refresh, signal);
 }

@@ -4,7 +4,8 @@ import { fill } from "../lib/dom.js";
 import { go, href } from "../lib/routes.js";
 import { isSame, replace } from "../lib/store.js";
 import { conflict } from "./difference.js";
-import { attempt, button, toast } from "./widgets.js";
+import { announce, attempt } from "./outcomes.js";
+import { button, toast } from "./widgets.js";
 
 /**
  * Replaces the version `seen` with the result of `wanted()`, then opens the key's page. Does nothing if that result
@@ -28,6 +29,6 @@ export function change(place, key, seen, wanted, settled = () => {}) {
       button(insist, () => change(place, key, theirs, wanted, settled), "danger"),
     ]);
     fill(place, view);
-    view.focus();
+    announce(view);
   });
 }

@@ -90,13 +90,14 @@ function leaseWarning(seen, mine, theirs) {
 /** Shows both versions after a failed compare-and-set on `seen`. `actions` are the buttons that resolve it. */
 export function conflict(seen, mine, theirs, actions) {
   const who = theirs.writer ?? "Somebody";
+  const verb = theirs.value === null ? "deleted" : "wrote";
   const about = [theirs.revision && `revision ${theirs.revision}`, theirs.time && moment(theirs.time)];
   return el(
     "section",
-    { class: "conflict", tabindex: -1, "aria-label": "Conflict" },
+    { class: "conflict", "aria-label": "Conflict" },
     notice(
       "warning",
-      `${who} ${theirs.value === null ? "deleted" : "wrote"} this key meanwhile`,
+      seen.value === null ? "This key already exists" : `${who} ${verb} this key meanwhile`,
       el("p", {}, "Your change was not made. Compare both versions, then choose. ", leaseWarning(seen, mine, theirs)),
       el("div", { class: "actions" }, actions),
     ),

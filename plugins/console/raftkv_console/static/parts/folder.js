@@ -3,7 +3,7 @@
 import { get } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
-import { count } from "../lib/format.js";
+import { clock, count } from "../lib/format.js";
 import { lazily } from "../lib/lazy.js";
 import { mayUsePrefix, readableParts } from "../lib/session.js";
 import { icon } from "./icons.js";
@@ -58,11 +58,10 @@ export async function countKeys(prefix, revision, signal) {
 function countWhenSeen(cells, revision, signal) {
   const whenSeen = lazily(signal);
   for (const [cell, folder] of cells) {
-    whenSeen(cell, () =>
-      countKeys(folder, revision, signal).then(
-        (keys) => fill(cell, count(keys, "key")),
-        (error) => fill(cell, el("span", { title: error.message }, "not counted")),
-      ),
+    whenSeen(
+      cell,
+      async () => fill(cell, count(await countKeys(folder, revision, signal), "key")),
+      (error) => fill(cell, el("span", { title: error.message }, "not counted")),
     );
   }
 }
@@ -83,9 +82,10 @@ export async function folderTable(place, links, signal) {
     keys.map(([key, row]) => keyRow(links.key(key), nameOf(key) || shown(key), row)),
   ];
   countWhenSeen(cells, place.revision, signal);
-  const pages = [
+  const foot = [
+    place.revision === undefined && muted(`As of ${clock(new Date())}`),
     place.after !== undefined && link(links.page(), "First page", "button"),
     after !== undefined && link(links.page(after), "Next page", "button"),
   ];
-  return [entriesTable(rows), pages.some(Boolean) && el("div", { class: "card-foot" }, pages)];
+  return [entriesTable(rows), foot.some(Boolean) && el("div", { class: "card-foot" }, foot)];
 }

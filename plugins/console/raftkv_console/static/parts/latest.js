@@ -1,5 +1,6 @@
 // Shows the latest changes in a folder: one card per revision, with its writer and an Undo button.
 
+import { batchesOf, findStart } from "../lib/batches.js";
 import { readLatest, readRevision, readVersion } from "../lib/changes.js";
 import { el, fill } from "../lib/dom.js";
 import { count } from "../lib/format.js";
@@ -7,6 +8,7 @@ import { isRoutine } from "../lib/jobs.js";
 import { lazily } from "../lib/lazy.js";
 import { go, href } from "../lib/routes.js";
 import { mayWrite, rules } from "../lib/session.js";
+import { attempt } from "./outcomes.js";
 import { kindOf, TONES, undo, writeRows } from "./plan.js";
 import { badge, button, card, empty, link, muted, when } from "./widgets.js";
 
@@ -26,6 +28,11 @@ function wholeChange(revision, signal) {
 
 function origin({ writer, time }) {
   return [writer && el("span", {}, "by ", el("strong", {}, writer)), time && when(time)];
+}
+
+function toneOf(writes) {
+  const kinds = new Set(writes.map(kindOf));
+  return TONES[kinds.size > 1 ? "changed" : kindOf(writes[0])];
 }
 
 function revisionCard([revision, writes], prefix, whenSeen, signal) {
@@ -50,32 +57,65 @@ function revisionCard([revision, writes], prefix, whenSeen, signal) {
       free.some(({ key }) => mayWrite(key)) && button("Undo", takeBack, "", `Undo revision ${revision}`),
     ),
   );
-  whenSeen(head, () =>
-    readVersion(writes[0].key, revision, signal).then(
-      (version) => version.revision && fill(about, origin(version)),
-      (error) => about.append(el("span", { class: "muted", title: error.message }, "time unknown")),
-    ),
+  const showOrigin = async () => {
+    const version = await readVersion(writes[0].key, revision, signal);
+    fill(about, origin(version.revision ? version : writes[0].wanted));
+  };
+  whenSeen(head, showOrigin, (error) =>
+    fill(about, origin(writes[0].wanted), el("span", { class: "muted", title: error.message }, "time unknown")),
   );
-  const kinds = new Set(writes.map(kindOf));
-  const tone = TONES[kinds.size > 1 ? "changed" : kindOf(writes[0])];
-  return el("li", { class: tone }, card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX)));
+  return el("li", { class: toneOf(writes) }, card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX)));
+}
+
+/** Renders one card for the revisions of a large change, with their own `cards` folded into it. */
+function batchCard(batch, cards, prefix, signal) {
+  const outcome = el("div", { class: "outcome" });
+  const writes = batch.flatMap(([, each]) => each);
+  const showEarlierFolder = () =>
+    attempt(outcome, async () => {
+      const { revision, folder } = await findStart(prefix, batch, signal);
+      go(href("history", { prefix: folder.startsWith(prefix) ? folder : prefix, revision }));
+    });
+  const mayRestore = writes.some(({ key }) => mayWrite(key));
+  const head = el(
+    "div",
+    { class: "card-head" },
+    el("h2", {}, `Revisions ${batch.at(-1)[0]} to ${batch[0][0]}`),
+    muted(`${count(writes.length, "key")}, probably one change`),
+    el("span", { class: "end" }, mayRestore && button("Restore the folder to before it…", showEarlierFolder)),
+  );
+  const summary = el("summary", {}, `Its ${count(batch.length, "transaction")}`);
+  const parts = el("details", {}, summary, el("ol", { class: "timeline padded" }, cards));
+  return el(
+    "li",
+    { class: toneOf(writes) },
+    card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX), parts),
+  );
 }
 
 export async function latestChanges(prefix, { before, jobs }, signal) {
-  const { revisions, older, hidden } = await readLatest(
+  const { revisions, older, hidden, oldest } = await readLatest(
     prefix,
     { before: Number(before) || undefined, limit: PAGE_REVISIONS, hides: (write) => !jobs && isRoutine(write) },
     signal,
   );
+  const beginning = oldest > 0 && `The history begins after revision ${oldest}. Older changes are only in backups.`;
   if (!revisions.length && !hidden) {
-    return [card(null, null, empty("history", "No changes", "The kept history has no change of these keys."))];
+    const text = ["The kept history has no change of these keys. ", beginning];
+    return [card(null, null, empty("history", "No changes", text))];
   }
   const whenSeen = lazily(signal);
-  const cards = revisions.map((each) => revisionCard(each, prefix, whenSeen, signal));
+  const cards = batchesOf(revisions).map((batch) => {
+    const parts = batch.map((each) => revisionCard(each, prefix, whenSeen, signal));
+    return parts.length === 1 ? parts[0] : batchCard(batch, parts, prefix, signal);
+  });
   const withJobs = link(href("history", { prefix, before, jobs: true }), "Show them");
+  const end = older
+    ? link(href("history", { prefix, before: older, jobs }), "Older changes", "button")
+    : beginning && muted(beginning);
   return [
     el("div", {}, hidden > 0 && el("p", {}, muted("The records of scheduled jobs are left out. "), withJobs)),
     el("ol", { class: "timeline" }, cards),
-    el("p", {}, older && link(href("history", { prefix, before: older, jobs }), "Older changes", "button")),
+    el("p", {}, end),
   ];
 }

@@ -4,7 +4,8 @@ import { request } from "../lib/api.js";
 import { fromText, percentEncoded, shown } from "../lib/bytes.js";
 import { el } from "../lib/dom.js";
 import { query } from "../lib/routes.js";
-import { attempt, button, form, input, labelled, showDialog, submit, toast } from "./widgets.js";
+import { attempt } from "./outcomes.js";
+import { button, form, input, labelled, showDialog, submit, toast } from "./widgets.js";
 
 const UNITS = ["", "KiB", "MiB", "GiB", "TiB"];
 const QUOTA_LIMITS = { bytes_max: "Size", keys_max: "Keys" };
@@ -50,12 +51,13 @@ function edit({ title, hint, subject, labels, limits, save, remove }) {
       toast(done);
       dialog.close();
     });
-  const changes = () =>
-    Object.fromEntries(
-      boxes
-        .filter(([, box]) => box.value !== box.defaultValue)
-        .map(([name, box]) => [name, parsed(name, labels[name], box.value.trim())]),
-    );
+  const changes = () => {
+    const edited = boxes.filter(([, box]) => box.value.trim() !== box.defaultValue);
+    const hasNoLimit = boxes.every(([, box]) => !box.value.trim());
+    if (hasNoLimit && remove) throw new Error("A quota needs a limit. To lift all limits, choose Remove quota");
+    if (!edited.length) throw new Error(hasNoLimit ? "Type at least one limit" : "Change a limit, or choose Cancel");
+    return Object.fromEntries(edited.map(([name, box]) => [name, parsed(name, labels[name], box.value.trim())]));
+  };
   const fields = boxes.map(([name, box]) => labelled(labels[name], box));
   const actions = [
     remove && button("Remove quota", () => finish(remove, "The quota is removed."), "danger"),
@@ -66,7 +68,7 @@ function edit({ title, hint, subject, labels, limits, save, remove }) {
     el("h2", { id: "question" }, title),
     form(
       { class: "stack" },
-      () => finish(() => save(changes()), "The limits are set."),
+      () => finish(() => save(changes()), "The limits are saved."),
       el("p", { class: "muted" }, hint),
       subject,
       el("div", { class: "fields" }, fields),
@@ -81,13 +83,20 @@ export function prefixName(prefix) {
   return prefix ? shown(prefix) : "the whole store";
 }
 
+/** Returns a quota's prefix as a byte string. Throws if it would not match the keys that the admin means. */
+function checkedPrefix(text) {
+  if (text !== text.trim()) throw new Error("The prefix begins or ends with a space. Remove that space");
+  if (text.endsWith("*")) throw new Error("A prefix is not a pattern. Leave out the star");
+  return fromText(text);
+}
+
 /**
  * Opens the quota dialog, which prompts for `prefix` if none is given. `quota` is the prefix's row of `/v1/quotas`,
  * if it has a quota.
  */
 export function editQuota(prefix, quota) {
   const box = input({ class: "key", required: true, placeholder: "red/" });
-  const target = () => `/v1/quotas${query({ prefix: prefix ?? fromText(box.value) })}`;
+  const target = () => `/v1/quotas${query({ prefix: prefix ?? checkedPrefix(box.value) })}`;
   return edit({
     title: prefix === undefined ? "Set a quota" : `Quota on ${prefixName(prefix)}`,
     hint: "Writes that would grow beyond it are refused. Nothing is deleted.",

@@ -6,7 +6,8 @@ import { count, number } from "../lib/format.js";
 import { fitsOneTransaction, planUndo, Writer } from "../lib/plans.js";
 import { looksSecret } from "../lib/secrets.js";
 import { difference } from "./difference.js";
-import { badge, button, confirm, failure, muted, toast } from "./widgets.js";
+import { showError } from "./outcomes.js";
+import { badge, button, confirm, muted, toast } from "./widgets.js";
 
 const SHOWN_MAX = 50;
 export const TONES = { created: "ok", changed: "note", deleted: "critical" };
@@ -65,6 +66,7 @@ export function carryOut(place, plan, finish) {
   const run = async () => {
     const status = el("p", { class: "muted", role: "status" }, "Writing…");
     fill(place, status);
+    status.scrollIntoView({ block: "nearest" });
     addEventListener("beforeunload", stay);
     try {
       await writer.run(() => fill(status, progress()));
@@ -74,9 +76,7 @@ export function carryOut(place, plan, finish) {
       const part =
         writer.done > 0 &&
         el("p", { class: "actions" }, progress(), !mayContinue && button("Undo that part", undoPart));
-      fill(place, el("div", { class: "stack" }, failure(error, mayContinue && run), part));
-      if (place.isConnected) place.scrollIntoView({ block: "nearest" });
-      else toast(`The change has stopped: ${error.message}. ${progress()}`);
+      showError(place, error, run, part);
       return;
     } finally {
       removeEventListener("beforeunload", stay);
@@ -93,7 +93,7 @@ export async function undo(place, writes, finish) {
   try {
     plan = await planUndo(await writes);
   } catch (error) {
-    fill(place, failure(error));
+    showError(place, error);
     return;
   }
   if (!place.isConnected) return;

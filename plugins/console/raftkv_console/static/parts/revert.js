@@ -4,11 +4,12 @@ import { get, newIdempotencyKey, paced, request } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { count, number } from "../lib/format.js";
-import { go, href, query } from "../lib/routes.js";
+import { href, query } from "../lib/routes.js";
 import { mayUsePrefix } from "../lib/session.js";
 import { MISSING, versionOf } from "../lib/store.js";
+import { attempt, load, succeed } from "./outcomes.js";
 import { kindOf, writeRow } from "./plan.js";
-import { attempt, button, card, confirm, empty, muted, notice, toast } from "./widgets.js";
+import { button, card, confirm, empty, link, muted, notice } from "./widgets.js";
 
 const SHOWN_MAX = 50;
 
@@ -100,12 +101,13 @@ function planView(prefix, to, plan, problem) {
   const progress = el("span", { class: "muted", role: "status" }, `${count(plan.total, "key")}`);
   const write = writerOf(prefix, to, plan, (text) => fill(progress, text));
   const bringBack = async () => {
-    const question = `Restore ${prefix ? shown(prefix) : "all keys"} to revision ${to}?`;
+    const question = `Restore all keys${prefix && ` that begin with ${shown(prefix)}`} to revision ${to}?`;
     if (!(await confirm(question, "Restore", consequences(plan)))) return;
     await attempt(problem, async () => {
       await write();
-      toast(`Restored ${count(plan.total, "key")}. To undo that, go back to revision ${plan.revision}.`);
-      if (problem.isConnected) go(href("history", { prefix, revision: plan.revision }));
+      const before = link(href("history", { prefix, revision: plan.revision }), `revision ${plan.revision}`);
+      const undoing = el("p", {}, "The history keeps the state before this restore, as ", before, ".");
+      succeed(problem, href("keys", { prefix }), `Restored ${count(plan.total, "key")}`, undoing);
     });
   };
   const mayWrite = mayUsePrefix("write", prefix);
@@ -134,14 +136,18 @@ function planView(prefix, to, plan, problem) {
 }
 
 export function revertCard(prefix, to, signal) {
-  const [problem, place, progress] = [el("div"), el("div"), muted("Comparing…")];
-  const comparing = new AbortController();
-  fill(place, card("Changes since", [progress, button("Stop", () => comparing.abort())]));
-  attempt(problem, async () => {
+  const [problem, place] = [el("div"), el("div")];
+
+  async function compare() {
+    const comparing = new AbortController();
+    const progress = muted("Comparing…");
+    fill(place, card("Changes since", [progress, button("Stop", () => comparing.abort())]));
     const report = (plan) => fill(progress, `Comparing… ${count(plan.total, "key")} so far`);
     const either = AbortSignal.any([signal, comparing.signal]);
     const plan = await readPlan(prefix, to, report, either).finally(() => fill(place));
     fill(place, planView(prefix, to, plan, problem));
-  });
+  }
+
+  load(problem, compare, signal);
   return [problem, place];
 }

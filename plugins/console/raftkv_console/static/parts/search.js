@@ -7,7 +7,8 @@ import { count, number } from "../lib/format.js";
 import { href } from "../lib/routes.js";
 import { readableParts } from "../lib/session.js";
 import { countKeys, entriesTable, keyRow } from "./folder.js";
-import { attempt, button, card, empty, marked } from "./widgets.js";
+import { load } from "./outcomes.js";
+import { button, card, empty, marked } from "./widgets.js";
 
 const MATCHES_PER_RUN = 200;
 
@@ -69,16 +70,23 @@ class Search {
     this.draw();
   }
 
-  async run() {
+  run() {
+    return load(this.problem, () => this.searchOn(), this.signal);
+  }
+
+  async searchOn() {
+    // The retry after an outage may find that the user has already resumed the search.
+    if (this.running) return;
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
     const enough = this.found + MATCHES_PER_RUN;
     this.draw();
-    await attempt(this.problem, async () => {
+    try {
       while (this.parts.length && this.found < enough) await paced(() => this.step(signal), 0, signal);
-    });
-    this.running = null;
-    this.draw();
+    } finally {
+      this.running = null;
+      this.draw();
+    }
   }
 
   draw() {

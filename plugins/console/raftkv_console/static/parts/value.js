@@ -88,7 +88,12 @@ export function excerpt(row, wanted = "") {
   const isCut = row.value.length > start + EXCERPT_CHARACTERS;
   const line = el("span", { class: "key preview" }, start > 0 && "…", marked(part, wanted), isCut && "…");
   if (!looksSecret(field(row, "key"), row.value) && !looksSecret("", part)) return line;
-  const mask = button("••••••", () => mask.replaceWith(line), "quiet", "Show the value");
+  return masked(line);
+}
+
+/** Returns a button that replaces itself with `content`, which shows a secret. */
+export function masked(content) {
+  const mask = button("••••••", () => mask.replaceWith(content), "quiet mask", "Show the value");
   return mask;
 }
 

@@ -1,19 +1,13 @@
 // Small UI components that all pages share.
 
 import { shown } from "../lib/bytes.js";
-import { el, fill, update } from "../lib/dom.js";
+import { el, fill } from "../lib/dom.js";
 import { ago, moment, sentence } from "../lib/format.js";
 import { href } from "../lib/routes.js";
 import { icon } from "./icons.js";
 
 const TOAST_MS = 5000;
-const TITLES = {
-  forbidden: "You lack the permission for this",
-  compacted: "This revision is no longer in the history",
-  precondition_failed: "Another client has changed these keys",
-  check_refused: "The store refuses this value",
-  no_answer: "No response",
-};
+const ERROR_NUMBER = /\[Errno -?\d+\] /g;
 
 let toastTimer;
 
@@ -64,16 +58,6 @@ async function once(element, action) {
     await action();
   } finally {
     element.ariaBusy = null;
-  }
-}
-
-/** Runs `action`, and shows any error in the element `place`. */
-export async function attempt(place, action) {
-  fill(place);
-  try {
-    await action();
-  } catch (error) {
-    if (error.name !== "AbortError") fill(place, failure(error));
   }
 }
 
@@ -128,20 +112,10 @@ export function notice(kind, title, ...children) {
   return el("div", { class: `notice ${kind}` }, icon(kind), el("div", {}, el("strong", {}, title), children));
 }
 
-export function failure(error, retry) {
-  const element = notice(
-    "critical",
-    error.isUnknown ? "The change may or may not have been made" : (TITLES[error.code] ?? "That did not work"),
-    el("p", {}, sentence(error.message), error.isUnknown && " Trying again is safe."),
-    retry && button("Try again", retry),
-  );
-  element.role = "alert";
-  return element;
-}
-
-/** Shows or clears the error of a page's latest poll. Connection errors are left to the banner. */
-export function showFailure(place, error) {
-  update(place, error && error.status !== 0 && failure(error));
+/** Renders one of the node's messages as a sentence, with the parts between backticks as code. */
+export function prose(text) {
+  const parts = sentence(text.replace(ERROR_NUMBER, "")).split(/`([^`]+)`/);
+  return parts.map((part, index) => (index % 2 ? el("code", {}, part) : part));
 }
 
 /** Creates a table. On a phone, each row becomes a block whose cells show their column's title. */

@@ -1,0 +1,53 @@
+// Recognises a change of many keys that took several transactions, such as the deletion of a large folder. The store
+// does not record that they belong together, so this is a guess from their sizes and kinds.
+
+import { readLatest } from "./changes.js";
+
+const FULL_PART_KEYS_MIN = 100;
+const PAGE_REVISIONS = 20;
+
+function kindsOf(writes) {
+  const has = (isDelete) => writes.some(({ wanted }) => (wanted.value === null) === isDelete);
+  return `${has(true)} ${has(false)}`;
+}
+
+/** Whether a revision is the part before `newer`. Only the last part of a change may be small. */
+function precedes([, writes], [, newerWrites]) {
+  return writes.length >= FULL_PART_KEYS_MIN && kindsOf(writes) === kindsOf(newerWrites);
+}
+
+/** Splits `[revision, writes]` pairs, newest first, into lists that each hold the parts of one change. */
+export function batchesOf(revisions) {
+  const batches = [];
+  for (const revision of revisions) {
+    const newer = batches.at(-1)?.at(-1);
+    if (newer && precedes(revision, newer)) batches.at(-1).push(revision);
+    else batches.push([revision]);
+  }
+  return batches;
+}
+
+/** Returns the deepest folder that holds all keys of the `[revision, writes]` pairs, and is no deeper than `folder`. */
+function commonFolder(revisions, folder) {
+  const keys = revisions.flatMap(([, writes]) => writes.map(({ key }) => key));
+  let common = folder ?? keys[0].replace(/[^/]*$/, "");
+  while (!keys.every((key) => key.startsWith(common))) common = common.replace(/[^/]*\/$/, "");
+  return common;
+}
+
+/**
+ * Returns `{revision, folder}`: the last revision before a change, and the folder that the change concerns. `batch`
+ * has the known parts of the change; earlier parts are fetched from the history of `prefix`.
+ */
+export async function findStart(prefix, batch, signal) {
+  let first = batch.at(-1);
+  let folder = commonFolder(batch);
+  for (;;) {
+    const options = { before: first[0], limit: PAGE_REVISIONS, hides: () => false };
+    const { revisions, older } = await readLatest(prefix, options, signal);
+    const [parts, ...otherChanges] = batchesOf([first, ...revisions]);
+    first = parts.at(-1);
+    folder = commonFolder(parts, folder);
+    if (otherChanges.length || !older) return { revision: first[0] - 1, folder };
+  }
+}
