@@ -6,23 +6,25 @@
 
 `raftkv` is a single node, `raftkv_cluster` has three. They start with the first test that uses them and run until the
 end of the session, or of the xdist worker. Each test gets an empty store with all nodes running.
+A project configures them by overriding the fixture `raftkv_options`; each set of options gets stores of its own.
 Clients of RAFTKV_URL go there during the test, even those that were made before it (store_isolation.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, nullcontext
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
     from raftkv_testing.local_cluster import LocalCluster
     from raftkv_testing.store_isolation import Redirection
+    from raftkv_testing.store_pool import StorePool
 
-__all__ = ["raftkv", "raftkv_cluster"]
+__all__ = ["raftkv", "raftkv_cluster", "raftkv_options"]
 
 _CREDENTIALS = ("RAFTKV_TOKEN_FILE", "RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_CA_FILE", "RAFTKV_CERT_FILE")
 
@@ -59,40 +61,39 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 
 @pytest.fixture
-def raftkv(_raftkv_node: LocalCluster) -> Iterator[LocalCluster]:
-    """An empty store with one node. Clients find it through RAFTKV_URL."""
-    yield from _handed_out(_raftkv_node)
+def raftkv_options() -> Mapping[str, Any]:
+    """The options of the stores' nodes, by dotted key. Override or parametrize this fixture to set some."""
+    return {}
 
 
 @pytest.fixture
-def raftkv_cluster(_raftkv_nodes: LocalCluster) -> Iterator[LocalCluster]:
+def raftkv(_raftkv_stores: StorePool, raftkv_options: Mapping[str, Any]) -> Iterator[LocalCluster]:
+    """An empty store with one node. Clients find it through RAFTKV_URL."""
+    yield from _handed_out(_raftkv_stores, 1, raftkv_options)
+
+
+@pytest.fixture
+def raftkv_cluster(_raftkv_stores: StorePool, raftkv_options: Mapping[str, Any]) -> Iterator[LocalCluster]:
     """An empty store with three nodes, which a test can kill, stop and start. Clients find it through RAFTKV_URL."""
-    yield from _handed_out(_raftkv_nodes)
+    yield from _handed_out(_raftkv_stores, 3, raftkv_options)
 
 
 @pytest.fixture(scope="session")
-def _raftkv_node() -> Iterator[LocalCluster]:
-    yield from _running(1)
+def _raftkv_stores() -> Iterator[StorePool]:
+    from raftkv_testing.store_pool import StorePool  # noqa: PLC0415 - only when a test uses a store
+
+    with closing(StorePool()) as stores:
+        yield stores
 
 
-@pytest.fixture(scope="session")
-def _raftkv_nodes() -> Iterator[LocalCluster]:
-    yield from _running(3)
-
-
-def _running(nodes: int) -> Iterator[LocalCluster]:
-    from raftkv_testing.local_cluster import LocalCluster  # noqa: PLC0415 - only when a test uses it
-
-    with LocalCluster(nodes) as store:
-        yield store
-
-
-def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
-    """Empty the store, and direct the clients of RAFTKV_URL to it, without credentials, during one test."""
+def _handed_out(stores: StorePool, nodes: int, options: Mapping[str, Any]) -> Iterator[LocalCluster]:
+    """Direct the clients of RAFTKV_URL to an empty store, with only that store's credentials, during one test."""
     with _redirection().guarding(), pytest.MonkeyPatch.context() as patch:
         for name in _CREDENTIALS:
             patch.delenv(name, raising=False)
-        store.reset()
+        store = stores.get_empty(nodes, options)
+        if store.token_file:
+            patch.setenv("RAFTKV_TOKEN_FILE", store.token_file)
         with _redirection().to(store.url):
             patch.setenv("RAFTKV_URL", store.url)
             patch.setenv("RAFTKV_MANAGEMENT_URL", store.url)  # which refuses commands such as `raftkv compact`
@@ -102,9 +103,9 @@ def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
 def _uses_store(item: pytest.Item) -> bool:
     """Return whether a test uses a store fixture.
 
-    It checks the private fixtures, as a project may define `raftkv`.
+    It checks the private fixture, as a project may define `raftkv`.
     """
-    return not {"_raftkv_node", "_raftkv_nodes"}.isdisjoint(getattr(item, "fixturenames", ()))
+    return "_raftkv_stores" in getattr(item, "fixturenames", ())
 
 
 @cache

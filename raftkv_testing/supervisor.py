@@ -2,8 +2,10 @@
 
     python -m raftkv_testing.supervisor 3      # number of nodes
 
-The first line of output lists the nodes' URLs. Then each line of input is a command, `start node1`, `wait node1`
-(until it serves), `stop node1` or `kill node1`, and each line of output its result: `null`, or an error text as JSON.
+The first line of output lists each node's URLs, for clients and for management. Then each line of input is a command,
+`start node1`, `wait node1` (until it serves), `stop node1`, `kill node1` or `advance MILLISECONDS HELD_LEASE…`, and
+each line of output its result: `null`, or an error text as JSON.
+
 After an empty line or the end of input, it kills all nodes and removes their folder. So this also happens if the
 tests are killed.
 """
@@ -27,6 +29,7 @@ from raftkv_ops.up.member import LocalMember
 from raftkv_server.process import socketdir
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.signals import Signals
+from raftkv_testing.clock_requests import advance
 from raftkv_testing.ports import free_http_port
 
 __all__ = ["main"]
@@ -49,13 +52,15 @@ class ClusterSupervisor:
         self._members: dict[str, LocalMember] = {}
         self._pending: tuple[str, str, float] | None = None
         """The pending command, the node's name and the deadline."""
+        self._partial_line = ""
 
     def run(self, signals: Signals) -> None:
         """Execute commands until there are no more."""
         os.set_blocking(COMMANDS, False)
         for name in self._nodes:
             self._start(name)
-        _reply([dict(member.urls)["http"] for member in self._members.values()])
+        all_urls = (dict(member.urls) for member in self._members.values())
+        _reply([(urls["http"], urls["management"]) for urls in all_urls])
         while not signals.stops and self._poll_commands():
             self._step(signals, COMMANDS)
 
@@ -73,6 +78,7 @@ class ClusterSupervisor:
 
     def _start(self, name: str) -> None:
         member = LocalMember(self._nodes[name], self._registry, restart=False)
+        member.use_node_module("raftkv_testing.adjustable_node")
         member.start()
         self._members[name] = member
 
@@ -93,8 +99,9 @@ class ClusterSupervisor:
         Never blocks. Returns False at an empty line or the end of the input.
         """
         with suppress(BlockingIOError):
-            commands = os.read(COMMANDS, 4_096).decode().splitlines()
-            if not commands or "" in commands:
+            received = os.read(COMMANDS, 65_536).decode()
+            *commands, self._partial_line = (self._partial_line + received).split("\n")
+            if not received or "" in commands:
                 return False
             for command in commands:
                 if self._pending is not None:
@@ -110,7 +117,13 @@ class ClusterSupervisor:
                 _reply(error or None)
         return True
 
-    def _begin(self, command: str, name: str) -> None:
+    def _begin(self, command: str, *arguments: str) -> None:
+        if command == "advance":
+            self._pending = None
+            _reply(advance([node.config.node.data_dir for node in self._nodes.values()], *arguments) or None)
+            return
+
+        [name] = arguments
         member = self._members[name]
         self._pending = command, name, time.monotonic() + READY_S
         if command == "stop":

@@ -12,6 +12,7 @@ import shutil
 import socket
 import tempfile
 import time
+from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from typing import Final
 
@@ -376,8 +377,14 @@ class MemoryStore:
         self._lock.release()
 
 
-def memory_config(folder: str, registry: Registry, port: int = 0) -> Config:
-    """Return the configuration of a node whose data need not survive its process. It listens at most on `port`."""
+def memory_config(
+    folder: str, registry: Registry, ports: tuple[int, int] | None = None, environ: Mapping[str, str] | None = None
+) -> Config:
+    """Return the configuration of a node whose data need not survive its process.
+
+    `ports` are those for clients and for management, if the node listens. `environ` can set further options.
+    """
+    http_port, management_port = ports or (0, 0)
     options = {
         "node.id": "node1",
         "node.data_dir": folder,
@@ -385,7 +392,7 @@ def memory_config(folder: str, registry: Registry, port: int = 0) -> Config:
         "storage.use": "memory",
         "consensus.use": "solo",
         "log.sync": False,
-        "transport.http.bind": f"127.0.0.1:{port}",
-        "transport.http.management_bind": "",
+        "transport.http.bind": f"127.0.0.1:{http_port}",
+        "transport.http.management_bind": f"127.0.0.1:{management_port}" if ports else "",
     }
-    return load_config(None, environ={}, options=options, registry=registry).config
+    return load_config(None, environ=environ or {}, options=options, registry=registry).config

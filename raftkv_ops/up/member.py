@@ -88,6 +88,11 @@ class LocalMember:
         """Start the node's processes by forking this process. Call `forks.preload` first."""
         self._supervisor.launch = replace(self._launch, forks=True)
 
+    def use_node_module(self, module: str) -> None:
+        """Run `module` as the node process, in place of `raftkv_server.node`."""
+        command = [module if word == "raftkv_server.node" else word for word in self._launch.node]
+        self._supervisor.launch = replace(self._launch, node=command)
+
     def start(self) -> None:
         self._accepts_clients = False
         self._ended_at = None

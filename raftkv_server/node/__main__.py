@@ -31,7 +31,7 @@ from raftkv_server.process.heartbeat import send_heartbeats, start_heartbeat
 from raftkv_server.process.structured_logging import configure_logging, get_logger, keep_logging
 
 
-def main(resolved: Path) -> int:
+def main(resolved: Path, runtime_class: type[NodeRuntime] = NodeRuntime) -> int:
     """Run a node with the resolved configuration in the file `resolved`, and return the exit status."""
     follow_supervisor()
     start_heartbeat("node process", is_node=True)
@@ -50,7 +50,7 @@ def main(resolved: Path) -> int:
         load_selected(config, registry)
         report_start(config, registry)
         with DataDirectory.open(config) as data, recording_crashes(data.crashes_file, logger):
-            uvloop.run(_serve(NodeRuntime(config, registry, data)))
+            uvloop.run(_serve(runtime_class(config, registry, data)))
     except RaftkvError as error:
         _log_expected_error(logger, error)
         return error.exit_code

@@ -19,26 +19,21 @@ from struct import Struct
 from struct import error as StructError
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftkv_core import commands, system
-from raftkv_core.commands.cluster_settings import SETTINGS
+from raftkv_core import system
 from raftkv_core.errors import RequestError
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.batches import Batch, FutureSink
+from raftkv_server.node.writes.lease_clock_jump import advance_lease_clock
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.txn_throttle import COST_MAX
 
 if TYPE_CHECKING:
     from raftkv_server.node.assembly.dependencies import NodeEnvironment
 
 __all__ = ["OfflineLeaseClock"]
 
-TICKS_MAX: Final = 250
-"""Ticks in one entry, which leaves room for two changes of `tick_ms`."""
 TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.002
 PAUSE_MIN_S: Final = 1.0
 """A longer time between two readings of `running_time` is a pause. A running node reads it ten times a second."""
-_TICK_MS: Final = SETTINGS["tick_ms"]
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 _CHECKPOINT: Final = Struct(">16sQQQdd36p")
 
@@ -217,28 +212,7 @@ class OfflineLeaseClock:
             has_advanced = await self._advance_clock(machine.applied.term, goal_ms - machine.state.clock_ms)
 
     async def _advance_clock(self, term: int, left_ms: int) -> bool:
-        """Propose one log entry that advances the lease clock by up to `left_ms`; return whether the clock advanced.
-
-        To cover a long interval, the entry raises the setting `tick_ms` and restores it. The batch has the maximum
-        cost, which keeps other commands out of its entry, so it is never split.
-        """
-        usual_ms = self._machine.settings["tick_ms"]
-        before_ms = self._machine.state.clock_ms
-        step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
-        left_before_each_tick = range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]
-        intervals = [min(step_ms, left) for left in left_before_each_tick]
-        ticks = [commands.tick(term, each) for each in intervals]
-        if not ticks:
-            return False
-        if step_ms != usual_ms:
-            ticks = [commands.settings({"tick_ms": step_ms}), *ticks, commands.settings({"tick_ms": usual_ms})]
-
-        sink = FutureSink(asyncio.get_running_loop())
-        batch = Batch(sink, 0, ticks, self._env.clock.boottime() + TIMEOUT_S)
-        batch.cost = COST_MAX
-        self._proposer.add(batch, always=True)
-        await sink.future
-        return self._machine.state.clock_ms > before_ms
+        return await advance_lease_clock(self._machine, self._proposer, self._env.clock, term, left_ms)
 
     async def _wait_for_expiries(self) -> None:
         """Wait until `LeaseExpirer` has removed all expired leases.
