@@ -8,8 +8,8 @@ A page marks the place with two comments, and the text between them is replaced:
     <!-- table: settings -->
     <!-- end -->
 
-Long reference texts are not kept in the repository. `make docs` writes them into the site, in the place of what the
-page says between `<!-- built: commands -->` and `<!-- end -->`.
+Other long reference texts are not kept in the repository. `make docs` writes them into the site, in the place of what
+the page says between `<!-- built: commands -->` and `<!-- end -->`.
 
 Tables and files with options of a plugin that is not installed are left as they are, so the core alone can check the
 rest.
@@ -48,11 +48,10 @@ MODULES = (
 """What plugin authors import, in the order of the page. Autodoc writes their reference (docs/conf.py)."""
 _AUTODOC = "### `{0}`\n\n```{{eval-rst}}\n.. automodule:: {0}\n```\n"
 
-_PLACE = re.compile(r"(<!-- (?P<kind>table|http): (?P<name>\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_PLACE = re.compile(r"(<!-- (?P<kind>table|http|client): (?P<name>\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 _BUILT = re.compile(r"<!-- built: (?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
 _REFERENCES = {
-    "client": client_reference.reference,
     "commands": command_line_reference.reference,
     "interfaces": lambda: "\n".join(map(_AUTODOC.format, MODULES)),
     "options": configuration_reference.reference,
@@ -69,7 +68,7 @@ def outdated(registry: Registry, root: Path = ROOT) -> Iterator[tuple[Path, str]
     """Yield the files that differ from the code, with their new content."""
     for name, text in (*configuration_reference.files(registry), *chart.generated_files(ROOT)):
         yield from _if_changed(root / name, text)
-    for page in (configuration_reference.DOCS, http_reference.DOCS):
+    for page in (configuration_reference.DOCS, http_reference.DOCS, client_reference.DOCS):
         path = root / page
         yield from _if_changed(path, _PLACE.sub(lambda match: _fill(match, registry), path.read_text("utf-8")))
 
@@ -81,7 +80,12 @@ def _if_changed(path: Path, text: str) -> Iterator[tuple[Path, str]]:
 
 def _fill(match: re.Match[str], registry: Registry) -> str:
     name = match["name"]
-    text = configuration_reference.table(name, registry) if match["kind"] == "table" else http_reference.errors()
+    fillers = {
+        "table": lambda: configuration_reference.table(name, registry),
+        "http": http_reference.errors,
+        "client": client_reference.reference,
+    }
+    text = fillers[match["kind"]]()
     return match[0] if text is None else f"{match[1]}{text}\n{match[4]}"
 
 

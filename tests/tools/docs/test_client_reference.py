@@ -1,17 +1,24 @@
-"""The check of the built site finds public names of the client that its reference lacks."""
+"""The committed reference of the Python client has every public name."""
+
+import inspect
+import re
 
 import pytest
 
-from tools.docs.client_reference import PAGE, missing_names, public_names
+import raftkv_client
+from raftkv_client import transactions
+from tools.docs.client_reference import reference
+
+HEADINGS = set(re.findall(r"(?m)^#{3,4} (.+)$", reference()))
 
 
-@pytest.mark.parametrize(
-    "omitted", ["Client.range", "AsyncLock.fence", "Usage.bytes", "Held", "contrib.celery.Scheduler"]
-)
-def test_undocumented_client_api_name_is_reported(tmp_path, omitted):
-    """Methods, inherited properties, fields, errors and integrations all count."""
-    name = f"raftkv_client.{omitted}"
-    (page := tmp_path / PAGE).parent.mkdir(parents=True)
-    page.write_text("".join(f'<dt id="{each}">' for each in public_names() if each != name))
-    (message,) = missing_names(tmp_path)
-    assert f"lacks {name};" in message
+@pytest.mark.parametrize("module", [raftkv_client, transactions], ids=lambda module: module.__name__)
+def test_reference_lists_every_public_name(module):
+    """Methods, properties and fields stand under their class, or under a base class that is listed."""
+    for name in module.__all__:
+        assert name in HEADINGS
+        exported = getattr(module, name)
+        ours = [each for each in getattr(exported, "__mro__", ()) if each.__module__.startswith("raftkv_client")]
+        members = {member for each in ours for member in vars(each) if not member.startswith("_")}
+        for member in members if inspect.isclass(exported) else ():
+            assert HEADINGS & {f"{each.__name__}.{member}" for each in ours}, (name, member)
