@@ -16,7 +16,7 @@ from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.request_log import is_logging_requests
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
-from raftkv_client.steps import bulk, history, pagination, quotas
+from raftkv_client.steps import bulk, counters, history, pagination, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
 from raftkv_client.steps.keepalive import Renewers
 from raftkv_client.steps.leases import Claim, Hold
@@ -103,6 +103,7 @@ class Client:
         level: Level | None = None,
         revision: int | None = None,
         min_revision: int | None = None,
+        max_lag: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> Entry | None:
         """Read a key. Returns None if it does not exist.
@@ -110,10 +111,11 @@ class Client:
         level: `linearizable` (the default) sees every write acknowledged before. `stale` returns what the node has,
             at once and even without a quorum; with `min_revision`, it first waits until the node has that revision.
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
+        max_lag: with `stale`, see every write that was acknowledged at least this many seconds before the read.
         """
         nodes = self._operations.nodes
         # An embedded store can serve a plain read directly, without HTTP, unless a token has to be checked.
-        if nodes.local and not nodes.has_token and (level, revision, min_revision) == (None, None, None):
+        if nodes.local and not nodes.has_token and (level, revision, min_revision, max_lag) == (None,) * 4:
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
             # The result is `(entry,)`, or None to fall back to a request. Only requests appear in the debug log.
@@ -123,7 +125,9 @@ class Client:
                 return namespace.strip_keys([entry])[0] if namespace.prefix and entry else entry
 
         return self._pool.run(
-            self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
+            self._operations.get(
+                key, level=level, revision=revision, min_revision=min_revision, max_lag=max_lag, timeout=timeout
+            )
         )
 
     def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> list[Entry | None]:
@@ -204,10 +208,26 @@ class Client:
             self._operations.delete(key, if_revision=if_revision, return_revision=return_revision, timeout=timeout)
         )
 
-    def add(self, key: Data, delta: int = 1, *, timeout: Seconds | None = None) -> int:
-        """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
-        values."""
-        return self._pool.run(self._operations.add(key, delta, timeout=timeout))
+    def add(
+        self,
+        key: Data,
+        delta: int = 1,
+        *,
+        at_most: int | None = None,
+        at_least: int | None = None,
+        timeout: Seconds | None = None,
+    ) -> int:
+        """Add to the number in a key, 0 if the key does not exist. Returns the sum.
+
+        Raises Conflict if the value is not a number. The key keeps its lease or time to live.
+
+        at_most, at_least: add only if the sum is within these limits, and else raise LimitExceeded. The limits are
+            exact among any number of callers. A call that collides with another tries again for as long as needed, so
+            `timeout` is for each request.
+        """
+        return self._pool.run(
+            counters.add(self._operations, key, delta, at_most=at_most, at_least=at_least, timeout=timeout)
+        )
 
     def txn(
         self,
@@ -260,30 +280,65 @@ class Client:
         *,
         start: Data | None = None,
         end: Data | None = None,
+        after: Data | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         level: Level | None = None,
         revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> Stream[Entry]:
         """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
 
         They are of one revision, and sorted by key bytes: descending with `reverse`. `timeout` is for each page.
+        See `get` for `level`, `revision`, `min_revision` and `max_lag`.
+
+        after: continue after this key, such as the last one of an earlier call with a `limit`.
         """
         source = pagination.range(
             self._operations,
             prefix,
             start=start,
             end=end,
+            after=after,
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
             level=level,
             revision=revision,
+            min_revision=min_revision,
+            max_lag=max_lag,
             timeout=timeout,
         )
         return Stream(self._pool, source)
+
+    def count(
+        self,
+        prefix: Data = "",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        level: Level | None = None,
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag: Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> int:
+        """Count the keys that `range` would return, without fetching them. The node still reads each key."""
+        steps = pagination.count(
+            self._operations,
+            prefix,
+            start=start,
+            end=end,
+            level=level,
+            revision=revision,
+            min_revision=min_revision,
+            max_lag=max_lag,
+            timeout=timeout,
+        )
+        return self._pool.run(steps)
 
     def watch(
         self,
@@ -294,6 +349,7 @@ class Client:
         end: Data | None = None,
         after: int | None = None,
         catch_up: bool = True,
+        previous: bool = False,
     ) -> Watch[Change]:
         """Iterate over every change in a range: in order, each once, without end.
 
@@ -302,9 +358,10 @@ class Client:
         catch_up: if the store no longer keeps all changes since the last one, report the difference instead, marked
             with `Change.caught_up`. For this, the client lists the keys of the range at the beginning and remembers
             them. If False, the watch raises Compacted.
+        previous: also report each key as it was before the change, in `Change.previous`.
         """
         source = pagination.watch(
-            self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
+            self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up, previous=previous
         )
         watch = Watch(BlockingPool(), source)
         watch.begin()

@@ -10,6 +10,7 @@ The tree:
     │   ├── PreconditionFailed  the key is not at the expected revision
     │   ├── Held                the lock did not become free within the time to wait
     │   ├── Conflict            the stored data does not allow it: not a number, no such lease, a sealed store, …
+    │   │   └── LimitExceeded   the sum of an `add` would be beyond `at_most` or `at_least`: `value`
     │   ├── QuotaExceeded       the write would take a prefix beyond its quota
     │   ├── Compacted           that revision is no longer kept
     │   ├── Unavailable         no node responded, or none can serve the request now
@@ -32,6 +33,7 @@ __all__ = [
     "Forbidden",
     "Held",
     "InvalidRequest",
+    "LimitExceeded",
     "Lost",
     "NoSpace",
     "Outcome",
@@ -116,6 +118,15 @@ class Held(RequestError):
 
 class Conflict(RequestError):
     """The stored data does not allow the request, for example adding to a value that is not a number."""
+
+
+class LimitExceeded(Conflict):
+    """The sum of an `add` would be above `at_most` or below `at_least`, so the counter was not changed."""
+
+    @property
+    def value(self) -> int:
+        """The counter's current value; 0 if its key does not exist."""
+        return int(self.details["value"])
 
 
 class QuotaExceeded(RequestError):

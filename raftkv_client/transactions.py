@@ -4,7 +4,7 @@
 db.txn(
     [compare("stock/pears", "version", ">", 0)],
     [add("stock/pears", -1), put("sold/17", "pears")],
-    [get("stock/", end="stock0")],
+    [get(prefix="stock/")],
 )
 ```
 """
@@ -16,17 +16,30 @@ from collections.abc import Mapping
 from typing import Any, Final, Literal
 
 from raftkv_client.connections.http_codec import Response, document
-from raftkv_client.errors import OutcomeUnknown
+from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.namespace import RelativeCondition, is_fence
-from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, lease_id, put_octets, seconds, value_of
+from raftkv_client.values import (
+    Data,
+    Leased,
+    Seconds,
+    Transacted,
+    entry_of,
+    key_after_prefix,
+    lease_id,
+    octets,
+    put_octets,
+    seconds,
+    value_of,
+)
 
-__all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
+__all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put", "unchanged"]
 
 Compare = Mapping[str, Any]
-"""A condition: the result of `compare`, or the `fence` of a lock."""
+"""A condition: the result of `compare` or `unchanged`, or the `fence` of a lock."""
 Operation = Mapping[str, Any]
 """The result of `put`, `delete`, `get` or `add`."""
 _NO_LEASE: Final = 0
+_FIRST_KEY: Final = b"\0"
 _TEXT_BYTES_MAX: Final = 256 << 10
 """Longer values are sent as base64: JSON's escapes can make text six times as long, and too large for a request."""
 
@@ -36,15 +49,39 @@ def compare(
     target: Literal["value", "mod_revision", "create_revision", "version", "lease"],
     operator: Literal["=", "!=", "<", ">"],
     value: Data | int | Leased | None,
+    *,
+    end: Data | None = None,
 ) -> Compare:
     """Make a condition. For a key that does not exist, the revisions and the version are 0.
 
     For the target `lease`, pass what `put` accepts: a lease, a lock, a lease's id, or None for no lease.
+
+    Values are compared byte by byte, so "10" is less than "9". A number for the target `value` raises InvalidRequest.
+    To limit a counter, use `Client.add` with `at_most` or `at_least`.
+
+    end: the condition must hold for every key from `key` up to `end`, exclusive. See `unchanged` for the target
+        `mod_revision`, which then takes only the operator `<`.
     """
+    if target == "value" and isinstance(value, int | float):
+        raise InvalidRequest(
+            "values are compared byte by byte, not as numbers. To limit a counter, use `add(key, at_most=…)` or "
+            "`at_least`; to test for one value, pass it as text",
+            code="malformed_body",
+        )
     if target == "lease" and not isinstance(value, bytes | int):
         value = _NO_LEASE if value is None else lease_id(value)
-    row = _row(key, target=target, operator=operator, value=value)
+    row = _row(key, target=target, operator=operator, value=value, end=end)
     return RelativeCondition(row) if is_fence(row) else row
+
+
+def unchanged(prefix: Data, *, since: int) -> Compare:
+    """Make the condition that no key with the prefix was created, changed or deleted after the revision `since`.
+
+    It fails if the history no longer has that revision. The same transaction cannot compare the `mod_revision` of
+    single keys; compare their `version` and `create_revision` instead.
+    """
+    start, end = _prefix_range(prefix)
+    return compare(start, "mod_revision", "<", since + 1, end=end)
 
 
 def put(
@@ -71,14 +108,36 @@ def add(key: Data, delta: int = 1) -> Operation:
     return _row(key, op="add", delta=delta)
 
 
-def delete(key: Data, *, end: Data | None = None) -> Operation:
-    """Remove a key, or all keys from `key` up to `end`, exclusive."""
+def delete(key: Data | None = None, *, end: Data | None = None, prefix: Data | None = None) -> Operation:
+    """Remove a key, all keys from `key` up to `end`, exclusive, or all keys that begin with `prefix`."""
+    if prefix is not None and not prefix:
+        raise ValueError("an empty prefix would remove every key; use `delete_range(start='')` if you mean that")
+    key, end = _key_range(key, end, prefix)
     return _row(key, op="delete", end=end)
 
 
-def get(key: Data, *, end: Data | None = None, limit: int = 0) -> Operation:
-    """Read a key, or all keys from `key` up to `end`, exclusive. `limit` 0: as many as a transaction may touch."""
+def get(key: Data | None = None, *, end: Data | None = None, prefix: Data | None = None, limit: int = 0) -> Operation:
+    """Read a key, all keys from `key` up to `end`, exclusive, or all keys that begin with `prefix`.
+
+    limit: the most keys to return; 0: as many as a transaction may touch.
+    """
+    key, end = _key_range(key, end, prefix)
     return _row(key, op="get", end=end, limit=limit)
+
+
+def _key_range(key: Data | None, end: Data | None, prefix: Data | None) -> tuple[Data, Data | None]:
+    """Return the key and the end of an operation that names either a key or a prefix. Raises TypeError."""
+    if prefix is None and key is not None:
+        return key, end
+    if prefix is None or key is not None or end is not None:
+        raise TypeError("pass either a key, with or without `end`, or a `prefix`")
+    return _prefix_range(prefix)
+
+
+def _prefix_range(prefix: Data) -> tuple[bytes, bytes]:
+    """Return the first key and the end of the keys with a prefix. An empty end means up to the last key."""
+    encoded = bytes(octets(prefix))
+    return encoded or _FIRST_KEY, key_after_prefix(encoded) or b""
 
 
 def _row(key: Data, **fields: Any) -> dict[str, Any]:

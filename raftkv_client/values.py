@@ -24,6 +24,7 @@ __all__ = [
     "Transacted",
     "entry_of",
     "field_of",
+    "key_after_prefix",
     "lease_id",
     "octets",
     "put_octets",
@@ -62,7 +63,7 @@ class Entry(NamedTuple):
     """The revision of its last change."""
     content_type: str = ""
     created: int | None = None
-    """The revision that created the key. Ranges and transactions set this field and `version`; `get` does not."""
+    """The revision that created the key."""
     version: int | None = None
     """The number of times it was written since then, counting its creation."""
     lease: str | None = None
@@ -99,6 +100,8 @@ class Change(NamedTuple):
     revision: int
     caught_up: bool = False
     """True if this sums up several changes, because the store no longer keeps each of them."""
+    previous: Entry | None = None
+    """With `watch(previous=True)`, the key before this change. None for a new key, and if `caught_up` is true."""
 
     @property
     def text(self) -> str:
@@ -163,6 +166,12 @@ def octets(data: Data) -> bytes:
             f"keys and values must be text or bytes, not {type(data).__name__}: use str() or json.dumps()"
         )
     return data
+
+
+def key_after_prefix(prefix: bytes) -> bytes | None:
+    """Return the lowest key that sorts after all keys with the prefix, or None if there is no such key."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 def value_of(value: Data | None, document: Any) -> bytes:

@@ -25,7 +25,7 @@ from raftkv_client.namespace import Namespace
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
 
-__all__ = ["Level", "Operations", "conditions", "query", "quoted"]
+__all__ = ["Level", "Operations", "conditions", "lag_ms", "query", "quoted"]
 
 T = TypeVar("T")
 Level = Literal["linearizable", "lease", "stale"]
@@ -60,12 +60,13 @@ class Operations:
         level: Level | None = None,
         revision: int | None = None,
         min_revision: int | None = None,
+        max_lag: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> Steps[Entry | None]:
         name = octets(key)
         target = f"/v1/kv/{self.quote_key(name) if self.namespace.prefix else quote_from_bytes(name, safe='')}"
-        if level is not None or revision is not None or min_revision is not None:
-            target += query(level=level, revision=revision, min_revision=min_revision)
+        if level is not None or revision is not None or min_revision is not None or max_lag is not None:
+            target += query(level=level, revision=revision, min_revision=min_revision, max_lag_ms=lag_ms(max_lag))
 
         def read(answer: Response) -> Entry:
             headers = answer.headers
@@ -76,7 +77,10 @@ class Operations:
             changed = int(headers["etag"].strip('"'))
             lease = headers.get("raftkv-lease")
             writer = headers.get("raftkv-writer", "")
-            return Entry(text, bytes(answer.body), changed, content_type, None, None, lease, writer)
+            # During a rolling upgrade, a node may not send these two yet.
+            created = int(headers["raftkv-created"]) if "raftkv-created" in headers else None
+            version = int(headers["raftkv-version"]) if "raftkv-version" in headers else None
+            return Entry(text, bytes(answer.body), changed, content_type, created, version, lease, writer)
 
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
         return attempts(self.nodes, call, self.timeout)
@@ -222,6 +226,11 @@ def query(**options: object) -> str:
     """The query string of the options that are not None, with its question mark."""
     given = {name: option for name, option in options.items() if option is not None}
     return f"?{urlencode(given)}" if given else ""
+
+
+def lag_ms(max_lag: Seconds | None) -> int | None:
+    """Convert the `max_lag` of a read to whole milliseconds, rounding down."""
+    return None if max_lag is None else int(seconds(max_lag) * 1_000)
 
 
 def conditions(if_revision: int) -> dict[str, str]:

@@ -10,11 +10,24 @@ from raftkv_client.connections.http_codec import Request, Response, document
 from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.namespace import Namespace
-from raftkv_client.steps.operations import Level, Operations, query
+from raftkv_client.steps.operations import Level, Operations, lag_ms, query
 from raftkv_client.steps.page_decoding import PAGE_HEADERS, decode_page
-from raftkv_client.values import Change, Data, Entry, Seconds, field_of, octets
+from raftkv_client.values import Change, Data, Entry, Seconds, entry_of, field_of, octets, seconds
 
-__all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "emit", "range", "watch"]
+__all__ = [
+    "PAGE",
+    "RETRY_INTERVAL_S",
+    "WAIT_S",
+    "Batches",
+    "Pages",
+    "bounds",
+    "change_of",
+    "count",
+    "emit",
+    "next_within",
+    "range",
+    "watch",
+]
 
 T = TypeVar("T")
 PAGE: Final = 1_000
@@ -124,11 +137,18 @@ class WatchBatches:
     is_range = False
 
     def __init__(
-        self, operations: Operations, bounds: dict[str, bytes], *, after: int | None, catch_up: bool
+        self,
+        operations: Operations,
+        bounds: dict[str, bytes],
+        *,
+        after: int | None,
+        catch_up: bool,
+        previous: bool = False,
     ) -> None:
         self._operations = operations
         self._bounds = bounds
         self._catch_up = catch_up
+        self._previous = "true" if previous else None
         self._known_keys: dict[str, int] | None = None
         """The keys that exist at `revision`, and when each last changed. A later list is compared with them."""
         self.revision = after or 0
@@ -213,13 +233,16 @@ class WatchBatches:
         """Long-poll for the next changes, for at most `left` seconds, and update the known keys."""
 
         def request(wait: float) -> Request:
-            return Request("GET", f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}")
+            options = query(**self._bounds, after=self.revision, previous=self._previous, wait_s=wait, limit=PAGE)
+            return Request("GET", f"/v1/changes{options}")
 
         wait = min(left, WAIT_S)
         timeout = min(wait + self._operations.timeout, left + ANSWER_S)
         call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         changes = self._operations.namespace.strip_keys([change_of(row) for row in page["changes"]])
+        if self._previous:
+            changes = [_with_previous(*pair) for pair in zip(changes, page["changes"], strict=True)]
         if self._known_keys is not None:
             for change in changes:
                 if change.type == "put":
@@ -253,16 +276,49 @@ def range(
     *,
     start: Data | None = None,
     end: Data | None = None,
+    after: Data | None = None,
     limit: int | None = None,
     reverse: bool = False,
     keys_only: bool = False,
     level: Level | None = None,
     revision: int | None = None,
+    min_revision: int | None = None,
+    max_lag: Seconds | None = None,
     timeout: Seconds | None = None,
 ) -> Batches[Entry]:
-    flags = {name: "true" for name, is_set in (("reverse", reverse), ("keys_only", keys_only)) if is_set}
-    options = {**bounds(operations.namespace, prefix, start, end), **flags, "level": level, "revision": revision}
+    """Return the source of a range's entries. See `Client.range`."""
+    options = {
+        **bounds(operations.namespace, prefix, start, end),
+        **{name: "true" for name, is_set in (("reverse", reverse), ("keys_only", keys_only)) if is_set},
+        **_read_options(level, revision, min_revision, max_lag),
+        "after": operations.namespace.expand_key(after) if after else None,
+    }
     return Pages(operations, options, limit=limit, timeout=timeout)
+
+
+def count(
+    operations: Operations,
+    prefix: Data = "",
+    *,
+    start: Data | None = None,
+    end: Data | None = None,
+    level: Level | None = None,
+    revision: int | None = None,
+    min_revision: int | None = None,
+    max_lag: Seconds | None = None,
+    timeout: Seconds | None = None,
+) -> Steps[int]:
+    """Return the steps that count the keys of a range. See `Client.count`."""
+    options = bounds(operations.namespace, prefix, start, end) | _read_options(level, revision, min_revision, max_lag)
+    request = Request("GET", f"/v1/kv{query(**options, limit=0, count='true')}")
+    call = Call(request, lambda answer: int(document(answer)["count"]), timeout=timeout)
+    return attempts(operations.nodes, call, operations.timeout)
+
+
+def _read_options(
+    level: Level | None, revision: int | None, min_revision: int | None, max_lag: Seconds | None
+) -> dict[str, object]:
+    return {"level": level, "revision": revision, "min_revision": min_revision, "max_lag_ms": lag_ms(max_lag)}
 
 
 def watch(
@@ -274,6 +330,7 @@ def watch(
     end: Data | None = None,
     after: int | None = None,
     catch_up: bool = True,
+    previous: bool = False,
 ) -> Batches[Change]:
     """Return the source of changes for one key or a range. See `Client.watch`."""
     if key is not None:
@@ -281,7 +338,20 @@ def watch(
             raise ValueError("pass either a key or a range, not both")
         start = octets(key)
         end = octets(key) + b"\0"
-    return WatchBatches(operations, bounds(operations.namespace, prefix, start, end), after=after, catch_up=catch_up)
+    watched = bounds(operations.namespace, prefix, start, end)
+    return WatchBatches(operations, watched, after=after, catch_up=catch_up, previous=previous)
+
+
+def next_within(source: Batches[T], timeout: Seconds) -> Steps[list[T]]:
+    """Return a watch's next changes, or an empty list after `timeout`. Even a timeout of 0 queries the store."""
+    left_s = seconds(timeout)
+    deadline = clock() + left_s
+    while left_s >= 0:
+        batch = yield from source.next_batch(left_s)
+        if batch:
+            return batch
+        left_s = deadline - clock()
+    return []
 
 
 def bounds(namespace: Namespace, prefix: Data, start: Data | None, end: Data | None) -> dict[str, bytes]:
@@ -306,3 +376,10 @@ def change_of(row: dict[str, Any]) -> Change:
     """Convert one JSON event of a `/v1/changes` response to a `Change`."""
     key = field_of(row, "key").decode("utf-8", "surrogateescape")
     return Change(row["type"], key, field_of(row, "value"), row["revision"])
+
+
+def _with_previous(change: Change, row: dict[str, Any]) -> Change:
+    """Add the key's previous entry to a change, from the JSON event that the change was made from."""
+    if "previous" not in row:
+        return change
+    return change._replace(previous=entry_of(row["previous"])._replace(key=change.key))

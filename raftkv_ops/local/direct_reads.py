@@ -213,15 +213,14 @@ def _to_entry(key: bytes, record: Record) -> Entry:
         content_type = content_type_of(record.attributes).strip()
         writer = record.writer.strip() if is_header_text(record.writer) else ""
 
-    # HTTP sends a value without a type as `OCTETS`, which the client reports as "". It sends neither the version
-    # nor the revision of the key's creation.
+    # HTTP sends a value without a type as `OCTETS`, which the client reports as "".
     return Entry(
         key.decode("utf-8", "surrogateescape"),
         record.value,
         record.mod_revision,
         "" if content_type == OCTETS else content_type,
-        None,
-        None,
+        record.create_revision,
+        record.version,
         lease_id(record.lease) if record.lease else None,
         writer,
     )

@@ -22,7 +22,7 @@ from raftkv_client.errors import Compacted, InvalidRequest, PreconditionFailed, 
 from raftkv_client.handles import Stream
 from raftkv_client.steps.operations import query, quoted
 from raftkv_client.transactions import Operation
-from raftkv_client.values import Entry, octets
+from raftkv_client.values import Entry, key_after_prefix, octets
 
 __all__ = ["delete"]
 
@@ -193,7 +193,7 @@ def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]
     """
     first_revision = keys.revision
     last_key = None
-    end = _first_key_after_prefix(prefix)
+    end = key_after_prefix(prefix)
     while True:
         try:
             for entry in keys:
@@ -207,12 +207,6 @@ def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]
             keys = db.range(start=prefix if last_key is None else last_key, end=end, keys_only=True)
         else:
             return
-
-
-def _first_key_after_prefix(prefix: bytes) -> bytes | None:
-    """Return the lowest key that sorts after all keys with the prefix, or None if there is no such key."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:

@@ -50,7 +50,15 @@ class KeyResource(Resource):
             Answer(
                 200,
                 {OCTETS: None, "*/*": None},
-                ("ETag", *READ_HEADERS, "Raftkv-Writer", "Raftkv-Lease", "Raftkv-Left"),
+                (
+                    "ETag",
+                    *READ_HEADERS,
+                    "Raftkv-Created",
+                    "Raftkv-Version",
+                    "Raftkv-Writer",
+                    "Raftkv-Lease",
+                    "Raftkv-Left",
+                ),
             ),
             Answer(304, {}, ("ETag", *READ_HEADERS)),
         ],
@@ -89,6 +97,8 @@ class KeyResource(Resource):
 
         resp.status = 200
         resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
+        resp.fields["raftkv-created"] = f"{record.create_revision}"
+        resp.fields["raftkv-version"] = f"{record.version}"
         # The name of the user who wrote the key is left out if it would not be a valid header.
         if record.attributes and is_header_text(record.writer):
             resp.fields["raftkv-writer"] = record.writer

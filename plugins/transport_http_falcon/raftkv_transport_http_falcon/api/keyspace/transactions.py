@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from falcon.asgi import Response
 
@@ -60,6 +60,7 @@ _ETCD_FIELDS: Final = {"if": "compare", "success": "then", "failure": "else", "r
 """Maps etcd's field names to RaftKV's, for suggestions in error messages."""
 _PLAIN_PUT_FIELDS: Final = ("op", "key", "value")
 _PUT: Final = int(commands.Op.PUT)
+_MOD: Final = int(Target.MOD)
 _PUT_RESULT: Final = {"op": "put"}
 _ROW_NUMBERS: Final = frozenset({"create_revision", "mod_revision", "version"})
 
@@ -77,8 +78,9 @@ class TransactionResource(Resource):
         """Execute the transaction in the body, as a read if it writes nothing, and respond with its results."""
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
-        command, then, otherwise = await _read_transaction(req)
-        if only_reads(command):
+        command, then, otherwise, is_strict = await _read_transaction(req)
+        # Only the state machine can evaluate a strict transaction, even if it writes nothing.
+        if only_reads(command) and not is_strict:
             outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
         else:
             outcome = await req.propose(command, timeout_s=timeout_s)
@@ -111,12 +113,20 @@ class CheckResource(Resource):
         right="read",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        command, _then, _otherwise = await _read_transaction(req)
+        command = (await _read_transaction(req)).command
         respond(req, resp, {"checks": await req.store.preview(command, timeout_s=req.timeout_s)})
 
 
-async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], Sequence[Operation]]:
-    """Parse the request body; return the encoded transaction and its `then` and `else` operations."""
+class _Transaction(NamedTuple):
+    command: bytes
+    then: Sequence[Operation]
+    otherwise: Sequence[Operation]
+    is_strict: bool
+    """Whether its conditions on `mod_revision` also see deleted keys."""
+
+
+async def _read_transaction(req: Request) -> _Transaction:
+    """Parse the request body, and encode it as a command."""
     table = _FieldReader(await read_document(req), "the transaction")
     new_lease_id = req.lease_ids()
     compares = [
@@ -125,8 +135,31 @@ async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], S
     then = _operations(table, "then", new_lease_id)
     otherwise = _operations(table, "else", new_lease_id)
     table.close()
-    command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
-    return command, then, otherwise
+    is_strict = _needs_strict_transaction(compares)
+    idempotency_key = req.fields.get(b"idempotency-key")
+    command = commands.txn(compares, then, otherwise, idempotency_key=idempotency_key, is_strict=is_strict)
+    return _Transaction(command, then, otherwise, is_strict)
+
+
+def _needs_strict_transaction(compares: Sequence[Compare]) -> bool:
+    """Return whether a condition on the `mod_revision` of a range must see deleted keys. Raises Problem 400.
+
+    A strict transaction applies all such conditions to deletions and to the compacted revision too. That is right
+    for "unchanged since", but would silently change the meaning of any other condition on `mod_revision`.
+    """
+    on_revisions = [(operator, bool(end)) for _key, target, operator, _operand, *end in compares if target == _MOD]
+    if not any(is_range for _operator, is_range in on_revisions):
+        return False
+    if not all(is_range for _operator, is_range in on_revisions):
+        raise Problem(
+            400,
+            "malformed_body",
+            "a transaction cannot compare the mod_revision of both a range and a single key; compare that key's "
+            "version and create_revision instead",
+        )
+    if any(operator != Operator.LESS for operator, _is_range in on_revisions):
+        raise Problem(400, "malformed_body", "the mod_revision of a range can be compared only with <")
+    return True
 
 
 class _FieldReader:
@@ -224,7 +257,7 @@ def _compare(table: _FieldReader) -> Compare:
     operand = (
         table.octets("value") if target is Target.VALUE else table.number("value", is_lease=target is Target.LEASE)
     )
-    compare = commands.compare(table.octets("key"), target, operator, operand)
+    compare = commands.compare(table.octets("key"), target, operator, operand, end=table.optional_octets("end"))
     table.close()
     return compare
 

@@ -115,6 +115,8 @@ HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
     "Raftkv-Revision": (Number, "the store's revision: the one that a write made, or that a read saw"),
     "Raftkv-Epoch": (str, "revisions are comparable only while this stays the same; empty if not known yet"),
     "Raftkv-Level": (schemas.Level, "how fresh the read was"),
+    "Raftkv-Created": (Number, "the revision that created the key"),
+    "Raftkv-Version": (Number, "how often the key was written, counting its creation"),
     "Raftkv-Lease": (schemas.LeaseId, "the key's lease"),
     "Raftkv-Left": (float, "with `left`: the seconds until the key's lease expires, unless it is renewed"),
     "Raftkv-Writer": (str, "the user that wrote the key last"),

@@ -94,6 +94,8 @@ class Compare(Key, kw_only=True):
     operator: Literal["=", "!=", "<", ">"]
     value: Number | str | UnsetType = UNSET
     value_base64: Base64 | UnsetType = UNSET
+    end: str | UnsetType = UNSET
+    end_base64: Base64 | UnsetType = UNSET
 
 
 class Operation(Entry, kw_only=True):
