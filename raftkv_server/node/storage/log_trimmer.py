@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftkv_core.config import LogSettings
+from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.node.storage.log_retention import growing_segment_bytes, tail
 from raftkv_server.wal import DurableLog
 from raftkv_server.wal.format import FRAME_ALIGN
@@ -57,6 +59,18 @@ class LogTrimmer:
             return None
         self._trimmed_index = index
         self._trimmed_at_bytes = logged_bytes
+        return index
+
+    def trim_without_tail(self, durable_index: int, members: Sequence[MemberStatus]) -> int | None:
+        """Return the index up to which the caller must trim the log on a full disk; None if it is trimmed that far.
+
+        Only the entries that storage has not synced, or that a reachable member lacks, stay.
+        """
+        matched = (member.match_index for member in members if member.reachable and member.match_index is not None)
+        index = min((durable_index, *matched))
+        if index <= self._trimmed_index:
+            return None
+        self._trimmed_index = index
         return index
 
     def _droppable(self, durable_index: int, log: DurableLog | None) -> int:

@@ -1,4 +1,4 @@
-"""Tests the space that a node holds back for an engine's own log, and for its next start."""
+"""Tests the space that a node holds back or frees for its log, and for its next start."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
+from raftkv_core.config import LogSettings
+from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.node.storage.disk_reserves import DiskReserves
+from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.wal import RealDisk
 from raftkv_server.wal.reserve import RESERVE_NAME, Reserve
 
@@ -60,3 +63,13 @@ def test_reserve_for_the_next_start_is_held_while_space_is_low(bench: Bench) -> 
     """A node that has started on a full disk can do so again."""
     bench.reserves.follow(low=True)
     assert (bench.run / RESERVE_NAME).exists()
+
+
+def test_full_disk_trims_no_entry_that_storage_or_a_reachable_member_needs() -> None:
+    """Only a member that is down loses the log's tail, and the same index is not trimmed twice."""
+    trimmer = LogTrimmer(LogSettings(), is_replicated=True)
+    behind = MemberStatus("node2", "", "follower", reachable=True, match_index=70, lag=30)
+    down = MemberStatus("node3", "", "follower", reachable=False, match_index=10, lag=90)
+    assert trimmer.trim_without_tail(50, [behind, down]) == 50
+    assert trimmer.trim_without_tail(100, [behind, down]) == 70
+    assert trimmer.trim_without_tail(100, [behind, down]) is None

@@ -109,7 +109,8 @@ def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True)
 
     `binary` keeps the key and value as bytes, for msgpack; otherwise they become text or base64, for JSON.
     """
-    row = key_row(key, binary=binary)
+    row: dict[str, Any] = {}
+    put_bytes(row, "key", key, binary=binary)
     if with_value:
         put_bytes(row, "value", record.value, binary=binary)
 
