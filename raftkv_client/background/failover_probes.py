@@ -41,7 +41,8 @@ def _check(nodes: Nodes, node: Node) -> None:
     """
     is_healthy = False
     with suppress(OSError), closing(BlockingPool()) as pool:
-        response = pool.exchange(node, Request("GET", "/readyz").encode(node.head), CHECK_INTERVAL_S)
+        request = Request("GET", "/readyz").encode(node.head + nodes.credential.head)
+        response = pool.exchange(node, request, CHECK_INTERVAL_S)
         is_healthy = response.status == 200 and "raftkv-impaired" not in response.headers
 
     is_earlier_url = nodes.all.index(node) < nodes.all.index(nodes.current)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 
+from raftkv_client.connections.credential import Credential
 from raftkv_client.errors import RequestError
 
 __all__ = ["SequenceNumber", "SequenceNumbers"]
@@ -18,11 +19,13 @@ __all__ = ["SequenceNumber", "SequenceNumbers"]
 class SequenceNumber:
     """The two parts of an idempotency key: a random client id, and the sequence number of its current write."""
 
-    __slots__ = ("client_id", "number", "settling_since")
+    __slots__ = ("client_id", "credential", "number", "settling_since")
 
     def __init__(self) -> None:
         self.client_id = os.urandom(12).hex()
         self.number = 1
+        self.credential: Credential | None = None
+        """The access token of an abandoned write. Only the same user can fence that write off."""
         self.settling_since = -math.inf
         """When a caller started to fence off this key's abandoned write; -inf if no caller is doing that."""
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.address_failover import MoveBudget, Route, Routes
+from raftkv_client.connections.credential import Credential
 from raftkv_client.connections.hedging import OpenConnection, Overdue, Repeat, RepeatBudget
 from raftkv_client.connections.http_codec import NotSent, Response
 from raftkv_client.connections.idempotency import SequenceNumbers
@@ -33,6 +34,7 @@ __all__ = [
 ]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
+TOKEN_CHECK_INTERVAL_S: Final = 1.0
 _INVALID_PORT: Final = 0
 _REFUSED_EPOCHS_MAX: Final = 8
 _RECONNECTS: Final = 4
@@ -62,7 +64,7 @@ class Node:
         self.local = local
         """Set for `file:` and `memory:`, whose `host` is its address."""
         self.head = ""
-        """Header lines for every request to this node."""
+        """Header lines for every request to this node, except the access token."""
         self.has_answered = False
         self.round_trip_s = math.inf
         """The shortest time that a connect has taken, which estimates the latency of the idle link."""
@@ -123,6 +125,8 @@ class Nodes:
         url_list = _list_urls(urls)
         self._token = None if token is None else _to_header_value(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
+        if self._token_file:
+            self._token = _to_header_value(_read_token_file(self._token_file))
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
         self.all = [self._parse_node(mask_passwords(url).strip().rstrip("/")) for url in url_list if url.strip()]
@@ -147,7 +151,16 @@ class Nodes:
         """Whether time spent rate-limited is excluded from the timeout of every call."""
         self.refused_epochs: tuple[str, ...] = ()
         """The ids of the clusters that disaster recovery has replaced."""
-        self._read_token()
+        self._update_headers()
+
+        self.credential = Credential(self._token or "")
+        """The access token for new calls."""
+        self.previous_credential: Credential | None = None
+        self.has_token = bool(self._token)
+        # A pipe can be read only once, and reading it again could block.
+        is_replaceable = self._token_file and os.path.isfile(self._token_file)  # noqa: PTH113 - pathlib is slow to import
+        self.token_check_at = -math.inf if is_replaceable else math.inf
+        """Until this time, `choose_credential` returns `credential` without reading the token file."""
 
     def _check_node_list(self) -> None:
         """Raise ValueError if there is no node, or if an embedded store is combined with other nodes."""
@@ -192,27 +205,43 @@ class Nodes:
             if node is not self.all[-1]:
                 self.avoided[node] = self.checked_at = now
 
-    def has_new_token(self, node: Node, refused_head: str) -> bool:
-        """Reload the token file, and return whether the token differs from that in the rejected request's headers.
+    def choose_credential(self, now: float) -> Credential:
+        """Return the access token for a new call or lease, after checking the token file if that is due."""
+        if now >= self.token_check_at:
+            self.token_check_at = now + TOKEN_CHECK_INTERVAL_S
+            if self._reload_token():
+                self.send_token(self._token or "")
+        return self.credential
 
-        Another call may have loaded the new token while that request was in flight.
+    def replace_refused_token(self, credential: Credential, refused_head: str) -> bool:
+        """Give `credential` the newest token, and return whether that differs from the refused one.
+
+        Another call may have done so while the refused request was in flight.
         """
-        # If the file is being replaced or is gone, the last token stays in use.
-        with suppress(OSError, ValueError):
-            self._read_token()
-        return node.head != refused_head
+        if credential.head != refused_head:
+            return True
 
-    def _read_token(self) -> None:
-        """Read the token file, if there is one, and use the token for further requests."""
+        # A refused token from an exchange gives way to that of the file, even if the file has not changed.
+        if self._reload_token() or credential.head == self.credential.head:
+            self.send_token(self._token or "")
+        credential.head = self.credential.head
+        return credential.head != refused_head
+
+    def _reload_token(self) -> bool:
+        """Read the token file, if there is one, and return whether its token has changed."""
+        earlier_token = self._token
         if self._token_file:
-            self._token = _to_header_value(_read_token_file(self._token_file))
-        self.send_token(self._token or "")
+            # If the file is being replaced or is gone, the last token stays in use.
+            with suppress(OSError, ValueError):
+                self._token = _to_header_value(_read_token_file(self._token_file))
+        return self._token != earlier_token
 
     def send_token(self, token: str) -> None:
-        """Use this bearer token for all further requests, until a node rejects it."""
-        self.has_token = bool(token)
-        self._authorization = f"authorization: Bearer {token}\r\n" if token else ""
-        self._update_headers()
+        """Use this bearer token for new calls, until a node rejects it or the token file changes."""
+        credential = Credential(token)
+        if credential.head != self.credential.head:
+            self.previous_credential = self.credential
+            self.credential = credential
 
     def refuse_epoch(self, epoch: str) -> None:
         """Add a header to later requests that makes nodes of `epoch` reject them, as a recovered cluster has
@@ -226,7 +255,7 @@ class Nodes:
         refused = f"raftkv-refused-epochs: {','.join(self.refused_epochs)}\r\n" if self.refused_epochs else ""
         for node in self.all:
             host = "localhost" if node.local else node.url.partition("://")[2].rpartition("@")[2]
-            node.head = f"host: {host}\r\n{self._authorization}{refused}"
+            node.head = f"host: {host}\r\n{refused}"
 
     def _parse_node(self, address: str) -> Node:
         """Parse one address: a URL, `host:port`, or `file:` or `memory:` for an embedded store. Raises ValueError."""

@@ -11,6 +11,7 @@ OSError: `blocking_pool.py` does that for threads, `async_pool.py` for asyncio. 
 - A request that may have been applied is sent again too: it is idempotent, by nature or by its sequence number
   (`idempotency.py`).
 - A rate-limited caller stays with its node, and waits for the `retry_after_s` of the response.
+- All attempts carry the access token of the first, unless a node refuses that token (`credential.py`).
 - The call's timeout ends all of that, and the last failure is raised.
 - A refused write is not sent again if the time left is too short to receive the response (`server_deadlines.py`).
 
@@ -27,6 +28,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
+from raftkv_client.connections.credential import Credential
 from raftkv_client.connections.hedging import Overdue, Repeat, Silent, choose_repeat
 from raftkv_client.connections.http_codec import NotSent, Request, Response, document
 from raftkv_client.connections.idempotency import SequenceNumber
@@ -43,7 +45,7 @@ from raftkv_client.connections.server_deadlines import (
 )
 from raftkv_client.connections.tracing import is_tracing, trace_attempt
 from raftkv_client.connections.wrong_url_diagnosis import diagnose
-from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
+from raftkv_client.errors import Forbidden, InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
 from raftkv_client.values import Seconds, seconds
 
@@ -102,6 +104,7 @@ class Call(Generic[T]):
 
     __slots__ = (
         "absent",
+        "credential",
         "is_patient",
         "is_sequenced",
         "is_withdrawn",
@@ -153,6 +156,8 @@ class Call(Generic[T]):
         self.is_patient = is_patient
         self.needs_outcome = needs_outcome and not self.only_reads
         self.repeat: Repeat = "overlap" if is_sequenced or self.only_reads else choose_repeat(request)
+        self.credential: Credential | None = None
+        """The access token, if the call continues earlier work. None for the client's newest token."""
         self.is_withdrawn = False
         """Whether the call was cancelled, and none of its attempts can have been applied."""
         self.probe: Callable[[], Steps[bool]] | None = None
@@ -268,6 +273,10 @@ class _RetryState:
         self._began = began
         self._deadline = until
         self._rivals = nodes.rivals
+        # Most calls skip `choose_credential`, because function calls are costly here.
+        self._credential = call.credential or (
+            nodes.credential if began < nodes.token_check_at else nodes.choose_credential(began)
+        )
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
         self.overdue: Overdue | None = None
 
@@ -288,12 +297,14 @@ class _RetryState:
         self._refused_epochs_at_send = self._nodes.refused_epochs
         self._is_in_flight = True
         self._node = node
-        self._head = node.head
+        self._authorization = self._credential.head
         self.request = call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
             self.request = with_deadline(call.request, timeout_s)
 
-        head = self._head + self.sequence.head if self.sequence else self._head
+        head = node.head + self._authorization
+        if self.sequence:
+            head += self.sequence.head
         return Exchange(node, self.request.encode(head), timeout_s, rivals)
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
@@ -414,6 +425,7 @@ class _RetryState:
         """
         self._call.is_withdrawn = not (self._is_in_flight or self._may_be_applied)
         if self.sequence and not self._call.is_withdrawn:
+            self.sequence.credential = self._credential
             self._nodes.sequence_numbers.abandoned.add(self.sequence)
 
     def prepare_retry(self, error_response: Response | None) -> Steps[None]:
@@ -427,7 +439,7 @@ class _RetryState:
                 # Another client holds the requested lock. That is the call's result, and no failure of the node.
                 raise self.error
             if verdict is Verdict.NEW_TOKEN:
-                # The access token was reloaded, so the retry can start at once.
+                # The access token has changed, so the retry can start at once.
                 return
             if verdict is Verdict.NEW_CLIENT_ID:
                 # The store has forgotten the idempotency key, and applies no earlier attempt. Use a new key.
@@ -456,8 +468,21 @@ class _RetryState:
             self._may_be_applied,
             age_s=self._clock() - self._began,
             remembered_s=_dedupe_s(answer) if answer is not None and code == "turn_passed" else 0.0,
-            has_new_token=code == "unauthorized" and self._nodes.has_new_token(self._node, self._head),
+            has_new_token=self._change_token(),
         )
+
+    def _change_token(self) -> bool:
+        """Switch to another access token, and return True, if that may overcome the last attempt's error."""
+        if self.error.code == "unauthorized":
+            return self._nodes.replace_refused_token(self._credential, self._authorization)
+
+        previous = self._nodes.previous_credential
+        is_another_users_lease = isinstance(self.error, Forbidden) and self.error.right == "lease"
+        if is_another_users_lease and previous and previous is not self._credential:
+            # The program may have taken this lease before its token file changed.
+            self._credential = previous
+            return True
+        return False
 
     def _note_failure(self, *, has_response: bool) -> None:
         """Record what a failed attempt means for later attempts, and whether it may have changed the store."""
@@ -540,6 +565,7 @@ class _RetryState:
     def _give_up(self) -> NoReturn:
         self.error = _final_error(self.error, is_unknown=self._may_be_applied)
         if self.sequence:
+            self.sequence.credential = self._credential
             self._nodes.sequence_numbers.release(self.sequence, self.error)
         # The error's message already includes that of the connection's error.
         raise self.error from None
@@ -656,6 +682,7 @@ def _settle_write(nodes: Nodes, sequence: SequenceNumber, timeout: float, clock:
         absent={"idempotency_mismatch": None, "turn_passed": None},
         needs_outcome=False,
     )
+    call.credential = sequence.credential
     sequence.settling_since = time.monotonic()
     try:
         yield from attempts(nodes, call, 0.0, clock)

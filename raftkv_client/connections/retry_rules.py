@@ -32,6 +32,7 @@ class Failure(NamedTuple):
     remembered_s: float = 0.0
     """The server's deduplication window for idempotency keys, if its response includes it."""
     has_new_token: bool = False
+    """Whether the access token was the cause, and the call has switched to another one."""
 
 
 class Verdict(Enum):
@@ -55,7 +56,7 @@ def decide_retry(failure: Failure) -> Verdict:
     if failure.code == "held":
         # Another client holds the requested lock, and the node has already waited for as long as it was asked to.
         return Verdict.HELD
-    if failure.code == "unauthorized" and failure.has_new_token:
+    if failure.has_new_token:
         return Verdict.NEW_TOKEN
 
     has_store_forgotten_client_id = failure.code == "turn_passed"

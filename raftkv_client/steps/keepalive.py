@@ -1,4 +1,4 @@
-"""Keeps a client's leases and locks alive. Those with the same time to live share a request, and a thread or task.
+"""Keeps a client's leases and locks alive. Those with the same TTL and token share a request, and a thread or task.
 
 renewers = Renewers(operations, start)      # `start` drives `Renewer.rounds` and returns a function that stops it
 renewer = renewers.keep(home, hold, lost)   # `home`: the process, or the event loop, that drives it
@@ -36,6 +36,7 @@ class Renewer:
         self._owner = home
         self._holds = {hold: lost}
         self.ttl = hold.ttl
+        self._credential = hold.credential
         self._interval_s = hold.ttl / RENEWALS
         self._next = clock() + self._interval_s
         self._linger_s = min(life_min_s, self._interval_s / 10)
@@ -54,6 +55,9 @@ class Renewer:
         """Add a lease and return True, unless this renewer is unusable or its next renewal might be too late."""
         # This check comes before the mutex, which may stay locked after a fork. The renewal thread is gone then too.
         if self._owner != home:
+            return False
+        if hold.credential is not self._credential:
+            # The token file has changed, so the lease may belong to another user.
             return False
         with self._lock:
             if self.has_ended or hold.until < self._next + self._interval_s:

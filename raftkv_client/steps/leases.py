@@ -23,6 +23,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
+from raftkv_client.connections.credential import Credential
 from raftkv_client.connections.http_codec import Request, Response, document
 from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Held, RequestError, Unauthorized, Unavailable
@@ -82,6 +83,8 @@ class Hold:
         self.ttl = seconds(ttl)
         self._until: list[float] | memoryview[float] = [-math.inf]
         self._process = os.getpid()
+        self.credential: Credential | None = None
+        """The access token of the lease's owner, with which the lease is also renewed and released."""
         self.lease = ""
         self.what = "the lease"
         self._unreleased_lease = ""
@@ -130,6 +133,7 @@ class Hold:
         vars(hold).update(vars(self))
         hold._process = os.getpid()
         hold._until = shared_float(-math.inf)
+        hold.credential = self.operations.nodes.choose_credential(clock())
         hold.block = block
         if wait is not None:
             hold.wait = wait
@@ -145,6 +149,7 @@ class Hold:
         self.is_taken = True
 
     def _request_lease(self, call: Call[None]) -> Steps[None]:
+        call.credential = self.credential
         yield from attempts(self.operations.nodes, call, self.operations.timeout, clock)
         self.until = call.sent + self.ttl
 
@@ -185,6 +190,7 @@ class Hold:
         timeout = timeout or min(self.ttl, self.operations.timeout)
         request = self._release_request(self._unreleased_lease)
         call = Call(request, lambda _response: True, timeout=timeout, needs_outcome=False)
+        call.credential = self.credential
         # These errors make the call return False.
         call.absent = {"lease_not_found": False, "claim_not_found": False}
         try:
@@ -209,7 +215,7 @@ class Hold:
 
 
 def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
-    """Renew the leases with one request, and update each one's expiry time, `until`.
+    """Renew leases that have the same credential with one request, and update each one's expiry time, `until`.
 
     Raises RequestError if the request keeps failing until the first lease expires.
     """
@@ -222,6 +228,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
     until_first_expiry_s = min(hold.until for hold in holds_by_lease.values()) - clock()
     call = Call(request, _read_renewed_leases, timeout=until_first_expiry_s, needs_outcome=False)
+    call.credential = next(iter(holds_by_lease.values())).credential
     try:
         renewed_leases = yield from attempts(operations.nodes, call, 0.0, clock)
     except Unauthorized as error:
@@ -473,6 +480,7 @@ class Claim(Hold):
         # The probe's connection is closed, or each waiter would keep two connections open.
         request = Request("GET", target, {"connection": "close"})
         call = Call(request, partial(_may_list_holder, holder), timeout=_PROBE_TIMEOUT_S)
+        call.credential = self.credential
         try:
             return (yield from attempts(self.operations.nodes, call, 0.0))
         except RequestError:
