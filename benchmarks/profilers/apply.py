@@ -28,7 +28,7 @@ from tests.server.fsm.harness import Node, Storages
 from raftkv_core import commands
 node = Node(Storages("memory", Path(sys.argv[1])))
 node.begin()
-node.do(commands.format_8(), commands.lease_grant(7, 60_000))
+node.do(commands.format_10(), commands.lease_grant(7, 60_000))
 for batch in pickle.load(sys.stdin.buffer):
     if not (child := os.fork()):
         os._exit(any([node.do(*batch[at : at + 8])[-1].status for at in range(0, len(batch), 8)]))

@@ -18,12 +18,12 @@ from benchmarks.rig.processes import (
     proportional_memory_mib,
 )
 from benchmarks.rig.work import Server, Work
-from raftkv_server.process.launch_commands import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_MODULE
 
 __all__ = ["CPU_US", "Sample", "measure_memory_mib", "read_cpu_s", "take_sample"]
 
 CPU_US: Final = "CPU µs"
-_PROCESS_KINDS: Final = {NODE_LABEL: "nodes", "raftkv-sidecar": "sidecars", "raftkv_server.services": "services"}
+_PROCESS_KINDS: Final = {NODE_MODULE: "nodes", "raftkv-sidecar": "sidecars", "raftkv_server.services": "services"}
 """Maps a substring of a process's command line to its kind."""
 _COUNTERS: Final = {
     "log entries": ("proposer", "entries"),

@@ -20,7 +20,7 @@ import grpc
 from benchmarks.rig.large_data import Data
 from benchmarks.rig.large_nodes import Member
 from benchmarks.rig.processes import command_line, cpu_seconds, processes, proportional_memory_mib
-from raftkv_server.process.launch_commands import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_MODULE
 
 __all__ = ["COMMAND", "Meter", "Step", "measuring"]
 
@@ -110,7 +110,7 @@ class Meter:
 def _kind(pid: int) -> str:
     line = command_line(pid)
     program = line.partition(" ")[0].rpartition("/")[2].removeprefix("raftkv-")
-    return "node" if NODE_LABEL in line else program if program in ("sidecar", "etcd") else "others"
+    return "node" if NODE_MODULE in line else program if program in ("sidecar", "etcd") else "others"
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftkv_server.process.launch_commands import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_MODULE
 
 __all__ = [
     "EXITED",
@@ -74,11 +74,11 @@ def members(root: int) -> dict[str, int]:
                 continue
 
             node = Path(environ["RAFTKV_RESOLVED"]).parents[2].name
-            if NODE_LABEL in command_line(pid):
+            if NODE_MODULE in command_line(pid):
                 named[node] = pid
             elif _parent(pid) == root:
                 named[f"{node} gunicorn"] = pid
-            elif NODE_LABEL in command_line(_parent(pid)):
+            elif NODE_MODULE in command_line(_parent(pid)):
                 named[f"{node} engine"] = pid
             else:
                 workers.setdefault(node, []).append(pid)

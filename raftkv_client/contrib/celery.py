@@ -274,7 +274,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if "zone" in record:
             is_same_zone = record["zone"] == self._zone()
         else:
-            # Release 0.1.4 stored no zone, so only the UTC offsets can be compared.
+            # An old record has no zone, so only the UTC offsets can be compared.
             is_same_zone = last_run.utcoffset() == stored_last_run.utcoffset()
         if not is_same_zone:
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)

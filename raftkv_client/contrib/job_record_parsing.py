@@ -1,8 +1,7 @@
 """Parses the job records of Celery beat and APScheduler, without importing these libraries or unpickling.
 
 Celery beat's record is JSON. APScheduler's has three parts, with newlines between them: the time of the next run, the
-pickled job, and a summary in JSON. Release 0.1.4 writes no summary, and ignores one when reading, because pickle
-ignores trailing data.
+pickled job, and a summary in JSON. An old record has no summary.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def read_summary(value: bytes) -> Summary | None:
 
 
 def _read_apscheduler_summary(value: bytes) -> Summary:
-    """Parse APScheduler's record: the next run time, the pickled job and, after release 0.1.4, a line of JSON."""
+    """Parse APScheduler's record: the next run time, the pickled job and, unless it is old, a line of JSON."""
     has_json_line = value.endswith(b"}")
     record = json.loads(value.rpartition(b"\n")[2]) if has_json_line else {}
     next_run_s = read_next_run_s(value)

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 __all__ = ["SEVERITIES", "Finding", "Member", "Status", "Survey", "figure", "listed", "log_syncs", "size"]
 
 Status = Mapping[str, Any]
-"""A node's `/v1/status`. Older releases lack some fields, and callers other than admins get some of them empty."""
+"""A node's `/v1/status`. Callers other than admins get some of its fields empty."""
 Member = Mapping[str, Any]
 """A member as in `/v1/members`."""
 

@@ -1,4 +1,4 @@
-"""Decodes a page of a list. A node sends it in columns if it can; earlier releases always send rows of JSON."""
+"""Decodes a page of a list. A node sends it in columns if it can, and otherwise in rows of JSON."""
 
 from __future__ import annotations
 

@@ -62,8 +62,8 @@ class _Diverged(Exception):
 class Follower(Generic[V]):
     """Maintains the local cache of a prefix for a view. One thread or task drives it; any may read its attributes.
 
-    This is not a Raft follower. The class keeps its name because earlier releases import it only when a program opens
-    its first view, which may be after the client was upgraded in place.
+    This is not a Raft follower. The class keeps its name because the previous release imports it only when a program
+    opens its first view, which may be after the client was upgraded in place.
     """
 
     def __init__(self, operations: Operations, prefix: Data, decode: Callable[[bytes], V], interval: Seconds) -> None:

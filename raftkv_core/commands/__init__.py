@@ -21,11 +21,6 @@ from __future__ import annotations
 from raftkv_core.commands.argument_validation import check_key, check_range
 from raftkv_core.commands.builders.administration import (
     compact,
-    format_5,
-    format_6,
-    format_7,
-    format_8,
-    format_9,
     format_10,
     quota_remove,
     quota_set,
@@ -115,11 +110,6 @@ __all__ = [
     "compare",
     "decode_record",
     "delete",
-    "format_5",
-    "format_6",
-    "format_7",
-    "format_8",
-    "format_9",
     "format_10",
     "lease_grant",
     "lease_keepalive",

@@ -305,15 +305,6 @@ class MemoryNotes:
         self.data = data
 
 
-def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
-    """Return a default `ConsensusContext.propose` that rejects every command, for older tests that omit it."""
-
-    async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
-        raise Unavailable("cannot propose: this ConsensusContext was created without `propose`")
-
-    return refuse
-
-
 @dataclass(frozen=True)
 class ConsensusContext:
     """The dependencies that the node injects into a consensus engine: identity, log, clock, network and so on."""
@@ -336,7 +327,7 @@ class ConsensusContext:
     """Start a named task. An exception in it stops the node. The task is cancelled at stop."""
     logger: Any
     """A structlog logger."""
-    propose: Callable[[bytes, float], Awaitable[Outcome]] = field(default_factory=_no_clients)
+    propose: Callable[[bytes, float], Awaitable[Outcome]]
     """Propose a client's encoded command, with a timeout in seconds, like `Store.propose` of a transport. For engines
     that accept clients themselves."""
     secret: bytes = field(default=b"", repr=False)
@@ -635,8 +626,7 @@ class Consensus(ABC):
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:  # noqa: ARG002
         """Fetch another member's status, the result of its `ConsensusContext.describe()`.
 
-        Optional. Needs no leader. Returns b"" if the member's release does not support the request. Raises
-        Unavailable on timeout.
+        Optional. Needs no leader. Raises Unavailable on timeout.
 
         Without this method, users must give `raftkv doctor` the URL of every member.
         """

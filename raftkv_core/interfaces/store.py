@@ -207,7 +207,7 @@ class ClusterStore(Protocol):
     async def statuses(self) -> dict[str, dict[str, Any]]:
         """Return `status()` of this node, then of each member that responds within two seconds, by node id.
 
-        The status is empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum.
+        The other members' statuses are empty if the consensus engine cannot fetch them. Needs no quorum.
         """
 
     async def scrub(self) -> None:

@@ -39,7 +39,7 @@ class Host(Node):
         self.ssh = ssh
         self.files: Files = {}
         self.recorded: Files = {}
-        """The files as they were deployed; none on a host of an earlier release."""
+        """The files as they were deployed."""
         self.deployment = b""
         """The id of the last run of `deploy` that changed the host, if any."""
         self.options: Options = {}

@@ -331,9 +331,11 @@ class Cluster:
         else:
             text = template(_ENVIRONMENT)
 
-        # The file of an earlier release does not define the folder's variable, which the template does.
         if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):
-            text = template(_ENVIRONMENT) + text
+            raise ConfigError(
+                f"{path} does not define {_FOLDER}, so nothing was changed. Move that file aside, and run "
+                f"`raftkv init {self.argument('')} --update` to get a new one"
+            )
 
         # Each variable replaces its first `export` line and removes any others, or else is appended.
         for name, value in values.items():

@@ -52,7 +52,7 @@ class Purpose(Enum):
     """
     HTTP = b"H"
     CHECK_CODE = b"C"
-    """The server sends `OUTDATED` if its code was removed or changed. A server of 0.1.6 sends nothing."""
+    """The server sends `OUTDATED` if its code was removed or changed."""
     RETIRE = b"R"
     """Requests that an outdated server release the folder and then close the connection.
 

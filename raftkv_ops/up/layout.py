@@ -417,9 +417,7 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, index: int, re
             name: _shifted(_DEFAULT_RAFT_BIND, wanted.offset + member_index)
             for member_index, name in enumerate(members)
         }
-    # A voter has a `join_addr` if the --restore of an earlier release has set it.
-    joins_through_first_node = values.get(_OBSERVER_KEY) or values.get("node.join_addr")
-    if joins_through_first_node:
+    if values.get(_OBSERVER_KEY):
         addresses["node.join_addr"] = _shifted(addresses[_MANAGEMENT_BIND_KEY], -index)
     return addresses
 

@@ -63,8 +63,7 @@ class SignInRunner:
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
         self._store = store
         self._sign_ins = sign_ins
-        # A plugin written for an earlier release need not subclass SignIn.
-        self._trusted_issuers = {name: getattr(each, "trusted_issuers", ()) for name, each in sign_ins.items()}
+        self._trusted_issuers = {name: each.trusted_issuers for name, each in sign_ins.items()}
         self._quiet_until = 0.0
         self._async_wrappers = {
             name: AsyncSignInCache(name, each.identify, self.log_fault)

@@ -16,7 +16,7 @@ from raftkv_server.fsm.user_records import LOGIN, Token
 __all__ = ["find_login", "store_login"]
 
 LOGIN_S: Final = 10 * 365 * 86_400
-"""Lifetime of the random session tokens of release 0.1.6. Derived tokens last longer, which tells them apart."""
+"""Lifetime of the random session tokens in old stores. Derived tokens last longer, which tells them apart."""
 _EXTRA_S_MAX: Final = 86_400
 """Bound on the extra lifetime, which varies with the user list's version so that a revoked token never recurs."""
 
@@ -55,7 +55,7 @@ async def store_login(store: Store, users: UserCache, caller: Caller, secret: by
 def _plan_eviction(users: UserCache) -> bytes | None:
     """Build a command that frees space in the user list by removing a session token; None if there is no candidate.
 
-    The candidates are unused tokens issued by release 0.1.6. The token is taken from the user who has the most.
+    The candidates are the unused random tokens of an old store. The token is taken from the user who has the most.
     """
     spare = {name: [*filter(_is_random, tokens)] for name, tokens in users.unused_logins().items()}
     name = max(spare, key=lambda each: len(spare[each]), default="")

@@ -45,7 +45,7 @@ def make_token(expires_s: int = 0) -> bytes:
 
 
 def derive_token(credential: bytes, expires_s: int, person: str) -> bytes:
-    """Derive the token for an external credential as release 0.1.5 does, without a salt."""
+    """Derive the token for an external credential without a salt. Only old stores have such tokens."""
     secret = hmac.digest(credential, b"raftkv exchange", "sha256").hex().encode()
     return TOKEN_PREFIX + b"_".join((secret, _stamp(expires_s), person.encode().hex().encode()))
 

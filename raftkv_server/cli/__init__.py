@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from raftkv_core._util.plugin_output import allow_diversion as allow_stdout_diversion
+from raftkv_server._util.client_release import require_matching_client
 from raftkv_server.cli.errors import ExitCode, report
 
 __all__ = ["main"]
@@ -42,6 +43,7 @@ def main(args: Sequence[str] | None = None) -> int:
     arguments = list(sys.argv[1:] if args is None else args)
     try:
         with _ignoring_signals_if_serving(arguments):
+            require_matching_client()
             from raftkv_server.cli.root import run  # noqa: PLC0415 - slow, so signals are set up first
 
             status = run(arguments)

@@ -81,7 +81,7 @@ def _render_plugin_section(writer: _Writer, registry: Registry, kind: str) -> li
     use_key = f"{kind}.use"
     is_unused_optional_kind = kind in EXTENSION_KINDS and use_key not in writer.values
     if is_unused_optional_kind:
-        # The header is commented out too, because release 0.1.3 rejects even an empty table of this kind.
+        # The header is commented out too, so that you can append the table to the file.
         return [re.sub(r"^\[", "# [", line) for line in writer.table((kind,), PLUGIN_SECTIONS[kind])]
 
     defaults = registry.defaults(kind)

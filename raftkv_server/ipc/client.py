@@ -246,8 +246,7 @@ class NodeClient:
         """Start using a connection whose handshake has succeeded, and renew all subscriptions on it."""
         self._protocol = protocol
         self.node_pid = welcome.pid
-        # If the node is in another container or of an older release, its memory cannot be mapped. Reads then request
-        # the index from the node.
+        # If the node is in another container, its memory cannot be mapped. Reads then request the index from it.
         with suppress(OSError):
             self.index_reader.begin(welcome.place, welcome.token, protocol.descriptor)
         self._changed.set()

@@ -58,9 +58,7 @@ class HolderInfo(Struct, omit_defaults=True):
     request: str = ""
     """Identifies the latest request for this claim; earlier ones no longer control it."""
     shared: bool = False
-    """Whether the claim holds a lock together with other shared claims, as a reader does. Older releases ignore this
-    field and treat the claim as exclusive, which is safe.
-    """
+    """Whether the claim holds a lock together with other shared claims, as a reader does."""
 
 
 class Claim(NamedTuple):

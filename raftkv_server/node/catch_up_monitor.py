@@ -31,15 +31,13 @@ GAP_S: Final = 45.0
 On a slow link, a single message may take most of this time.
 """
 STEPS_MAX: Final = 30
-UNSTATED_FORMAT: Final = 5
-"""The newest data format that a node can read if its release is too old to report `format_max`."""
 
 
 class _PeerStatus(msgspec.Struct):
     """The relevant fields of another node's status; defaults if it did not respond."""
 
     version: str = ""
-    format_max: int = UNSTATED_FORMAT
+    format_max: int = 0
     copies: list[CopyStatus] = []
     findings: list[dict[str, str]] = []
 

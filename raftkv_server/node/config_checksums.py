@@ -47,7 +47,7 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
 def _without_paths(registry: Registry, kind: str, selected: Selected) -> dict[str, Any]:
     """Return a plugin's options for comparison between members, with each `Path` replaced by True.
 
-    Paths given as strings stay, so that checksums match those of release 0.1.7.
+    Paths given as strings stay, so that checksums match those of the previous release.
     """
     settings = dict(selected.settings)
     row = registry.find(kind, selected.name)
@@ -82,7 +82,7 @@ def _version(config: Config, registry: Registry, kind: str, name: str) -> str | 
 
 
 def write_checks(config: Config, registry: Registry) -> dict[str, str]:
-    """Return the configured write-validation plugins, each with the checksum that release 0.1.4 compares."""
+    """Return the configured write-validation plugins, each with a checksum of its options."""
     found = {}
     for selected in config.extensions.get("write_check", ()):
         row = registry.find("write_check", selected.name)

@@ -26,6 +26,7 @@ from raftkv_server.process.join_credentials import check_join_files
 from raftkv_server.process.systemd import NOTIFY_SOCKET
 
 __all__ = [
+    "NODE_MODULE",
     "RESOLVED",
     "SERVICE_FAILED",
     "SERVICE_STOP_S",
@@ -35,8 +36,7 @@ __all__ = [
     "without_current_folder",
 ]
 
-NODE_LABEL: Final = "raftkv_core.node"
-"""An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
+NODE_MODULE: Final = "raftkv_server.node"
 
 SERVICE_FAILED: Final = 75
 """Exit status of a service's process that has reported its failure to the node."""
@@ -134,7 +134,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     heartbeats = HeartbeatTable.create(config.node.hang_timeout_s)
 
     return Launch(
-        node=_module_command("raftkv_server.node", str(layout.resolved_file), NODE_LABEL),
+        node=_module_command(NODE_MODULE, str(layout.resolved_file)),
         transports=transports,
         environ={
             # Only the node process may notify systemd, and it gets that variable separately.

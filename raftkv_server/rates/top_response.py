@@ -104,14 +104,8 @@ def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[
 def _members_without_usage(statuses: Mapping[str, Mapping[str, Any]]) -> list[dict[str, str]]:
     """List the members that have reported no usage, each with the reason."""
     any_status = next(iter(statuses.values()))
-    missing = []
-    for member in any_status["members"]:
-        node_id = member["node_id"]
-        if node_id not in statuses:
-            missing.append({"node_id": node_id, "reason": "it did not answer"})
-        elif "usage" not in statuses[node_id]:
-            missing.append({"node_id": node_id, "reason": "it runs a release before 0.1.4"})
-    return missing
+    node_ids = (member["node_id"] for member in any_status["members"])
+    return [{"node_id": each, "reason": "it did not answer"} for each in node_ids if not statuses.get(each)]
 
 
 def _describe_caller(use: Use) -> dict[str, Any]:

@@ -106,7 +106,7 @@ class Header(NamedTuple):
     def room_after(self) -> bool:
         """Whether the segment file had durable space for another frame after this frame.
 
-        Releases up to 0.1.4 neither set nor read this flag.
+        Old logs never have this flag.
         """
         return bool(self.flags & _ROOM_AFTER)
 

@@ -1,6 +1,6 @@
 """Runs the retry loop behind one address in virtual time, against models of outages, overload and slow links.
 
-It uses only what the clients of 0.1.9 and 0.1.10 have too. With their code on `PYTHONPATH`, this file prints their
+It uses only what the client of the previous release has too. With its code on `PYTHONPATH`, this file prints its
 results for one kind of scenario and one timeout, which `test_repeat_budget_simulation.py` compares with ours.
 """
 
@@ -148,7 +148,7 @@ class Simulation:
 
     def make_client(self):
         nodes = Nodes("http://a:1", None, None, None)
-        uplink = getattr(nodes.repeats, "uplink", nodes.repeats)  # the releases have no separate object
+        uplink = nodes.repeats.uplink
         uplink.probe = uplink.probe_uplink = lambda _uplink: setattr(uplink, "byte_s", self.server.byte_s)
         return SimpleNamespace(nodes=nodes, idle_connections=[])
 

@@ -8,7 +8,6 @@ import pytest
 
 from tests.hosts.lab import Lab, open_lab
 from tests.hosts.wheels import build_released, build_wheel, copy_sources, prepare_image
-from tests.released.versions import LATEST
 
 
 @pytest.fixture(scope="session")
@@ -23,7 +22,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def pod_image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Puts the image example.org/raftkv on the hosts: this code tagged `test`, the last release tagged `released`."""
     folder = tmp_path_factory.mktemp("released")
-    build_released(folder / "source", folder, LATEST)
+    build_released(folder / "source", folder)
     prepare_image("kube.sh", wheel, *folder.glob("*.whl"))
 
 

@@ -69,7 +69,7 @@ def raftkv_register_write_check(register):
 
 
 def begin(lab: Lab) -> None:
-    """Set the cluster up as the manual of 0.1.4 says, which includes edits on each host."""
+    """Set the cluster up by hand with the previous release, and edit the configuration on each host."""
     old = shlex.join([*build_released(lab.home / "then", lab.home / "old"), "python", "-m", "raftkv_server.cli"])
     shutil.copytree(ROOT / "tests/hosts/plugin", lab.home / "plugin")
     build_wheel(lab.home / "plugin", lab.home / "ours")
@@ -91,7 +91,6 @@ def begin(lab: Lab) -> None:
             host, f"cat >{CONFIG}; systemctl restart raftkv", text.replace('"issuer.pem', '"/etc/raftkv/issuer.pem')
         )
     wait_for(lambda: "ready" in lab.run("raftkv put config/up 1 && echo ready || true").split(), "the cluster")
-    wait_for(lambda: "done" in lab.run(f"{old} finish-upgrade --yes && echo done || true").split(), "all members")
     lab.run("""raftkv token add red --team red >red.token; echo '{"type": "integer"}' >integer.json
         raftkv schema set flags/ integer.json; raftkv quota set small/ --bytes 5""")
 
@@ -144,7 +143,7 @@ def starts(lab: Lab) -> list[str]:
 def upgrade(lab: Lab) -> None:
     before = starts(lab)
     assert "from an edit there" in lab.deploy("--wheel dist --dry-run")
-    assert not (lab.home / "mycluster/raftkv.toml").exists()
+    assert "no_secrets" not in (lab.home / "mycluster/raftkv.toml").read_text()
     assert "raftkv_no_secrets was installed by hand" in lab.refusal("--wheel dist")
     lab.run("mkdir -p mycluster/plugins; cp ours/* mycluster/plugins")
     assert starts(lab) == before
@@ -174,7 +173,6 @@ def finished_upgrade(lab: Lab) -> None:
         lab.on(host, "flock /run/raftkv-deploy.lock true")
     lab.deploy("--wheel dist")
     lab.run("raftkv finish-upgrade --yes")
-    assert "cannot read the store" in lab.refusal("--wheel old")
     assert releases(lab) == {__version__}
 
 

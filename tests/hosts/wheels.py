@@ -33,9 +33,9 @@ def build_wheel(source: Path, into: Path) -> Path:
     return wheel
 
 
-def build_released(source: Path, into: Path, version: str = "0.1.4", engine: str = "sidecar") -> tuple[str, ...]:
-    """Build a wheel of an earlier release's code. Returns the prefix with which this Python runs that code."""
-    *_, path = released(version, source, engine)
+def build_released(source: Path, into: Path) -> tuple[str, ...]:
+    """Build a wheel of the previous release's code. Returns the prefix with which this Python runs that code."""
+    *_, path = released(source, "sidecar")
     lines = (source / "pyproject.toml").read_text().splitlines(keepends=True)
     kept = "".join(
         line for line in lines if not line.startswith(("readme", "license-files", 'raftkv = "raftkv_testing'))

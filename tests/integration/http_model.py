@@ -118,6 +118,7 @@ class Api:
             return Answer(304, seen)
         if "lease" in record:
             seen["raftkv-lease"] = record["lease"]
+        seen |= {"raftkv-created": str(record["create_revision"]), "raftkv-version": str(record["version"])}
         return Answer(200, seen, (record.get("content_type", "application/octet-stream"), record["value"]))
 
     def put(self, key, query, headers, value, said):

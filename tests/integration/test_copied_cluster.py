@@ -1,25 +1,20 @@
-"""The machines of a cluster are copied for a test, and the copies get new addresses in `cluster.members`."""
+"""A running copy of a cluster made members of an old release refuse to start, and `forget-witness` undoes that."""
 
 from __future__ import annotations
 
 import json
-import select
-import shutil
-import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from raftkv_testing.deployment import wait_for
+from tests.released.old_cluster import make_old_cluster
 from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes, start_all
 from tests.support.commands import raftkv
-from tests.support.old_code import released
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
-
-Clusters = tuple[list[ClusterNode], list[ClusterNode], tuple[str, ...]]
 
 
 def stop(*nodes: ClusterNode) -> None:
@@ -32,62 +27,14 @@ def awaits_witness(node: ClusterNode) -> bool:
 
 
 @pytest.fixture(params=["pysyncobj", "sidecar"])
-def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Clusters]:
-    """A stopped cluster of release 0.1.5, its stopped copy that has taken writes, and the prefix for that release.
-    Fails if the copy has called an address of the original."""
-    then = released("0.1.5", tmp_path / "released", request.param)
-    with closing(Nodes(tmp_path / "a", request.param)) as real, closing(Nodes(tmp_path / "b", request.param)) as test:
-        originals, copies = (each.make("node1", "node2", "node3") for each in (real, test))
-        for node in originals:
-            audit = {"security.audit_file": node.folder / "audit"}
-            node.configure(real.addresses(), bootstrap=node is originals[0], options=audit)
-            node.enter = then
-        start_all(*originals)
-        originals[0].put("key", b"real")
-        stop(*originals)
-        with ExitStack() as stack:
-            listeners = []
-            for node, copy in zip(originals, copies, strict=True):
-                node.enter = ()
-                shutil.copytree(node.data, copy.data, ignore=shutil.ignore_patterns("*.sock"))
-                copy.configure(test.addresses())
-                address = "127.0.0.1", int(node.raft.rpartition(":")[2])
-                listeners.append(stack.enter_context(socket.create_server(address)))
-            start_all(*copies)
-            moved = raftkv("members", "transfer", "node1", "--url", f"http://{copies[0].management}")
-            assert moved.returncode == 0, moved.stderr
-            for copy in copies * 20:
-                copy.put("key", b"test")
-            stop(*reversed(copies))  # the leader last: it records a member's newest entry when that disconnects
-            assert select.select(listeners, [], [], 0)[0] == []
-        yield originals, copies, then
+def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
+    with closing(Nodes(tmp_path, request.param)) as made:
+        yield made
 
 
-def test_cloned_node_on_the_previous_release_cannot_stop_the_original_members(clusters: Clusters) -> None:
-    """A copy that calls the stored addresses while its original is down is reported, and changes nothing."""
-    (one, two, three), (copy, *_), copy_release = clusters
-    start_all(two, three)
-    copy.enter = copy_release
-    copy.start(wait=False)
-    wait_for(lambda: "conflicts with" in two.output() + three.output(), "a call of the copy", PATIENCE_S)
-    two.put("later", b"real")
-    stop(two, three)
-    start_all(one, two, three)
-    assert [node.get("key") for node in (one, two, three)] == [b"real"] * 3
-
-
-def test_forget_witness_restores_a_node_that_an_old_release_blocked_for_lost_entries(clusters: Clusters) -> None:
-    """The command needs a confirmation and is audited. The node votes once it has met the real members, and release
-    0.1.5 still opens its directory."""
-    (one, two, three), (copy, *_), then = clusters
-    for node in (two, three, copy):
-        node.enter = then
-    copy.start(wait=False)
-    for node in (two, three):
-        node.start(wait=False)
-        assert node.ended() != 0
-    stop(copy)
-    two.enter = ()
+def test_forget_witness_restores_a_node_that_an_old_release_blocked_for_lost_entries(nodes: Nodes) -> None:
+    """The command needs a confirmation and is audited. The node votes once it has met the real members."""
+    one, two, three = make_old_cluster(nodes, refused=["node2", "node3"])
     unconfirmed = raftkv("forget-witness", "--config", two.config)
     assert (unconfirmed.returncode, "Pass --yes" in unconfirmed.stderr) == (2, True), unconfirmed.stderr
     two.start(wait=False)
@@ -112,15 +59,9 @@ def test_forget_witness_restores_a_node_that_an_old_release_blocked_for_lost_ent
     two.put("later", b"real")
 
 
-def test_forget_witness_works_after_the_store_was_moved_aside_as_corrupt(clusters: Clusters) -> None:
+def test_forget_witness_works_after_the_store_was_moved_aside_as_corrupt(nodes: Nodes) -> None:
     """The refusal keeps the node from its repair, which follows the command."""
-    (one, two, three), (copy, *_), then = clusters
-    two.enter = copy.enter = then
-    copy.start(wait=False)
-    two.start(wait=False)
-    assert two.ended() != 0
-    stop(copy)
-    two.enter = ()
+    one, two, three = make_old_cluster(nodes, refused=["node2"])
     (two.data / "storage").rename(two.data / "damaged")
     done = raftkv("forget-witness", "--config", two.config, "--yes")
     assert (done.returncode, "forgotten" in done.stdout) == (0, True), done.stderr

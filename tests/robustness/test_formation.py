@@ -6,7 +6,6 @@ from contextlib import closing
 
 import pytest
 
-from tests.released.versions import LATEST
 from tests.robustness.formation import run_formation
 from tests.robustness.formation_plans import make_plan
 from tests.support.cluster import Nodes, start_all
@@ -39,7 +38,7 @@ def test_nodes_join_a_cluster_of_the_other_release(engine, released_side, tmp_pa
     planned_roles = {"voter": "follower", **({"observer": "observer"} if engine == "sidecar" else {})}
     with closing(Nodes(tmp_path, engine)) as nodes:
         founder, *joiners = nodes.make("founder", *planned_roles)
-        released_prefix = released(LATEST, tmp_path / "released", engine)
+        released_prefix = released(tmp_path / "released", engine)
         for node in [founder] if released_side == "founder" else joiners:
             node.enter = released_prefix
         founder.configure(bootstrap=True)

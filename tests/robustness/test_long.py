@@ -21,7 +21,6 @@ import pytest
 
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
-from tests.released.versions import LATEST
 from tests.robustness.cluster import KEEP_ENTRIES
 from tests.robustness.conftest import KILLS, MINUTES
 from tests.robustness.engines import ALL, APART
@@ -74,7 +73,7 @@ def test_invariants_hold_under_all_faults_combined(
     machines = options["machines"] = tuple(f"node{number + 1}" for number in range(voters + observers))
     names += [*OBSERVERS] * bool(observers)
     if pytestconfig.getoption("--mixed"):
-        options["older"] = released(LATEST, tmp_path / "released", engine)
+        options["older"] = released(tmp_path / "released", engine)
     notes = []
     with ExitStack() as stack:
         for needs, faults, option, made in (

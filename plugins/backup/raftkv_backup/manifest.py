@@ -136,7 +136,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     gap: str = ""
     """Why the increments before this full backup have a gap; "" if they have none."""
     recipients: frozenset[int] = frozenset()
-    """Fingerprints of the public keys that the backup is encrypted for; empty before release 0.1.5."""
+    """Fingerprints of the public keys that the backup is encrypted for; empty in an old manifest."""
     upload: str
     parts: list[Part]
 

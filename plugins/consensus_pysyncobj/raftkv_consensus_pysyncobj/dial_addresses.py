@@ -77,7 +77,7 @@ class DialAddresses:
 
         The listed address is the one in `cluster.members`, or else in the stored membership.
 
-        Peers of release 0.1.6, and those that never reached the member, would trust the advertised address.
+        Peers that have never reached the member would trust the advertised address.
         """
         listed = self.listed(self._me)
         advertised = self._context.advertise

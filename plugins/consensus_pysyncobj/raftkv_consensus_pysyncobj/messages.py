@@ -55,7 +55,7 @@ class Append(_Message, tag="append"):
     commit: int
     entries: list[Entry]
     marks: dict[str, Mark] | None = None
-    """The leader's marks by node id, about once a second. Releases before 0.1.5 ignore them."""
+    """The leader's marks by node id, about once a second."""
 
 
 class Beat(_Message, tag="beat"):
@@ -139,8 +139,8 @@ class ReadIndex(_Message, tag="read"):
     id: int
     lease: bool
     timeout_ms: int
-    term: int | None = None
-    """The sender's term after the read had begun. Releases up to 0.1.6 neither send nor read it."""
+    term: int
+    """The sender's term after the read had begun."""
 
 
 class Change(_Message, tag="change"):
@@ -157,15 +157,14 @@ class Change(_Message, tag="change"):
 class MembersAsked(_Message, tag="members"):
     """Requests the members' status from the leader, or a node's description from any member.
 
-    A negative id, `~id` of the request, selects the description. It has no message type of its own, because release
-    0.1.2 closes the connection on an unknown type.
+    A negative id, `~id` of the request, selects the description.
     """
 
     id: int
 
 
 class Question(_Message, tag="question"):
-    """A request of one node to another (`Consensus.ask_member`). Releases before 0.1.5 are never sent one."""
+    """A request of one node to another (`Consensus.ask_member`)."""
 
     id: int
     data: bytes

@@ -88,7 +88,7 @@ class PeerConnection:
         self.directory_id = ""
         """Data directory id of the other end, if this node opened the connection."""
         self.process = b""
-        """Random id of the peer's process, if this node opened the connection; b"" before release 0.1.5."""
+        """Random id of the peer's process, if this node opened the connection; b"" if it has sent none."""
 
     def set_user_timeout(self, seconds: float) -> None:
         """Have the kernel close the connection when the other machine stops responding for `seconds`.

@@ -17,7 +17,7 @@ from raftkv_server.ipc.frames import UNDECODABLE
 __all__ = ["PeerStatus"]
 
 DESCRIBED: Final = "described"
-"""The response code for a node description. Release 0.1.2 returns the members for that request, or rejects it."""
+"""The response code for a node description."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
@@ -113,7 +113,7 @@ class PeerStatus:
         answer = await engine.call(peer, lambda number: MembersAsked(~number), engine.deadline(timeout_s))
         if answer is None:
             raise Unavailable(f"{peer} did not answer; retry")
-        return answer.data if answer.code == DESCRIBED else b""
+        return answer.data
 
     def handle_request(self, peer: str, message: MembersAsked) -> None:
         """Respond to a peer's request for this node's status or, as the leader, for all members' statuses."""

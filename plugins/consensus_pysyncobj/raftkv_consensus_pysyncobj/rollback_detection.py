@@ -38,7 +38,7 @@ _FORGET_ADVICE: Final = (
 
 
 class Introduction(msgspec.Struct, array_like=True, frozen=True):
-    """Handshake fields for detecting clones and log rollbacks, sent by both sides since release 0.1.5."""
+    """Handshake fields for detecting clones and log rollbacks, sent by both sides."""
 
     process: bytes
     """A unique id of the sending process; see clone_detection.py."""
@@ -56,7 +56,7 @@ class _SavedState(msgspec.Struct):
     address: str = ""
     forgotten: list[str] = msgspec.field(default_factory=list)
     meetings: dict[str, Meeting] = msgspec.field(default_factory=dict)
-    """The address at which each member was last reached. Release 0.1.6 ignores and drops this field."""
+    """The address at which each member was last reached."""
 
 
 class _Engine(Protocol):
@@ -266,7 +266,7 @@ class RollbackDetector:
         """Check in a handshake that neither side has lost committed entries. Return why to reject the peer, or "".
 
         `mark` is an entry that the peer must have, and `peer.mark` one that this node must have. `peer` is None for
-        an old release. `address` is the one dialled; None for an inbound connection.
+        a process without a log. `address` is the one dialled; None for an inbound connection.
         """
         assert self._raft is not None
         self.collect()
@@ -300,7 +300,7 @@ class RollbackDetector:
 
     def _check_peer_log(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
         """Return why a peer is refused if its log ends before its mark; otherwise ""."""
-        # Earlier releases do not report whether they sync.
+        # Without an introduction, it is unknown whether the peer syncs its log.
         if peer is None:
             self._directories.pop(node_id, None)
             return ""

@@ -28,27 +28,26 @@ class _Result(msgspec.Struct):
 def check_files(program: Path, files: Mapping[str, str]) -> None:
     """Raise ConfigError if Go cannot use the TLS files."""
     result = _run(program, {"tls": files})
-    if result is not None and result.refusal:
+    if result.refusal:
         raise ConfigError(
             f"[consensus.sidecar] the sidecar cannot use its TLS files ({result.refusal}); it needs keys of RSA, "
             "Ed25519, or the curve P-256, P-384 or P-521"
         )
 
 
-def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[str, str] | None:
+def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[str, str]:
     """Test connections to other members with the sidecar configuration `line`, and return the errors by node id.
 
-    Returns None if the sidecar binary cannot run the test. Blocks. Raises ConfigError if a sidecar would reject the
-    configuration.
+    Blocks. Raises ConfigError if a sidecar would reject the configuration.
     """
     result = _run(program, {"config": msgspec.Raw(line), "members": members})
-    if result is not None and result.refusal:
+    if result.refusal:
         raise ConfigError(f"the sidecar would refuse its configuration: {result.refusal}")
-    return None if result is None else result.unreached
+    return result.unreached
 
 
-def _run(program: Path, request: Mapping[str, Any]) -> _Result | None:
-    """Run `raftkv-sidecar try`, and return its result; None if the binary is too old to have that command."""
+def _run(program: Path, request: Mapping[str, Any]) -> _Result:
+    """Run `raftkv-sidecar try`, and return its result."""
     try:
         ended = subprocess.run(  # noqa: S603 - the configured program
             [program, "try"], input=msgspec.json.encode(request), capture_output=True, timeout=TIMEOUT_S, check=False
@@ -58,6 +57,4 @@ def _run(program: Path, request: Mapping[str, Any]) -> _Result | None:
 
     if ended.stdout.startswith(b"{"):
         return msgspec.json.decode(ended.stdout, type=_Result)
-    if ended.stderr.startswith(b"usage: "):
-        return None
-    raise ConfigError(f"the sidecar binary {program} exited with status {ended.returncode}; install it again")
+    raise ConfigError(f"{program} exited with status {ended.returncode}; install the sidecar of this release")

@@ -36,10 +36,6 @@ def _tuning_fields(settings: SidecarSettings) -> dict[str, Any]:
         # Raft's heartbeats may be rarer than a short leader lease, which only commit messages then renew.
         lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
         fields["commit_timeout_ms"] = min(25, lease_ms // 10)
-    for name in ("leader_lease_timeout_ms", "max_append_entries"):
-        if not fields[name]:
-            # The sidecar chooses these defaults itself, and an older one would refuse 0.
-            del fields[name]
     return fields
 
 

@@ -10,12 +10,11 @@ from raftkv_consensus_sidecar_grpc.dry_run import try_members
 from raftkv_core.errors import ConfigError
 
 
-def test_dry_run_reports_a_crashing_binary_but_skips_one_without_dry_run_support(tmp_path: Path) -> None:
-    """An old binary cannot do a dry run, but would start."""
+@pytest.mark.parametrize("script", ["echo 'usage: raftkv-sidecar run | version' >&2; exit 2", "exit 139"])
+def test_dry_run_refuses_a_binary_that_is_too_old_or_crashes(tmp_path: Path, script: str) -> None:
+    """The error names the remedy."""
     program = tmp_path / "sidecar"
-    program.write_text("#!/bin/sh\necho 'usage: raftkv-sidecar run | version' >&2; exit 2")
+    program.write_text(f"#!/bin/sh\n{script}")
     program.chmod(0o700)
-    assert try_members(program, b"{}", {}) is None
-    program.write_text("#!/bin/sh\nexit 139")
-    with pytest.raises(ConfigError, match="exited with status 139"):
+    with pytest.raises(ConfigError, match=r"exited with status \d+; install the sidecar of this release"):
         try_members(program, b"{}", {})

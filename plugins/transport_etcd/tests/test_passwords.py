@@ -18,6 +18,7 @@ from raftkv_server.auth import Administration, passwords, session_tokens
 from raftkv_server.auth.token_format import digest_of, make_token
 from raftkv_server.fsm import users
 from raftkv_testing.waiting import wait_for
+from tests.support.old_formats import raise_format
 from tests.support.waiting import until
 
 FILE_TOKEN = "the-token-of-the-admin"
@@ -29,7 +30,7 @@ def server(serve, monkeypatch, tmp_path):
     monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 0)
     (tmp_path / "token").write_text(FILE_TOKEN)
     server = serve(access="names", token_file=str(tmp_path / "token"))
-    for command in (commands.format_8(), commands.move_copy("etcd", 5, [], is_last=True)):
+    for command in (raise_format(8), commands.move_copy("etcd", 5, [], is_last=True)):
         server.apply(command)
     move_names(server, HASH)
     return server

@@ -5,8 +5,8 @@ from base64 import b64encode
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
-from raftkv_core import commands
 from raftkv_server.auth import Administration, passwords
+from tests.support.old_formats import raise_format
 
 APP = {"key": b"app/", "range_end": b"app0"}
 
@@ -17,7 +17,7 @@ def server(serve, monkeypatch):
     monkeypatch.setattr(passwords, "BCRYPT_COST", 4)
     monkeypatch.setattr("raftkv_server.auth.administration.ADD_TIMEOUT_S", 60)
     server = serve(access="names")
-    server.apply(commands.format_9())
+    server.apply(raise_format(9))
     return server
 
 

@@ -9,6 +9,7 @@ import msgpack
 
 from plugins.transport_http_falcon.tests.conftest import Answer
 from raftkv_core import commands
+from tests.support.old_formats import raise_format
 
 KINDS = ("locks", "elections", "semaphores")
 SECRET = "s3cret"
@@ -132,7 +133,7 @@ class Teams:
 
     def __init__(self, served: Any) -> None:
         self.served = served
-        served.call(lambda: served.store.apply(commands.format_5()))
+        served.call(lambda: served.store.apply(raise_format(5)))
         served.call(lambda: served.store.apply(commands.quota_set(b"red/")))
         self._managed: list[Any] = []
 

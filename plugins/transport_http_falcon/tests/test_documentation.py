@@ -42,7 +42,8 @@ def test_raftkv_response_headers_are_documented() -> None:
     code = "".join(source.read_text() for source in SOURCES)
     found = set(
         re.findall(
-            r"[\"f](raftkv-(?:revision|epoch|left|level|node|deleted|lease|replayed|succeeds|impaired|writer))\b",
+            r"[\"f](raftkv-(?:revision|epoch|left|level|node|deleted|lease|replayed|succeeds|impaired|writer"
+            r"|created|version))\b",
             code,
         )
     )

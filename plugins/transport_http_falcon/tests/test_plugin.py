@@ -69,7 +69,7 @@ def test_transport_is_started_with_the_current_python_interpreter() -> None:
         ({}, [("http", False), ("management", False)]),
         ({"token_file": "t"}, [("http", True), ("management", True)]),
         ({"join_token_file": "t"}, [("http", False), ("management", True)]),
-        ({"tls_cert_file": "c", "tls_key_file": "k"}, [("http", True), ("management", True)]),
+        ({"tls_cert_file": "c", "tls_key_file": "k"}, [("http", False), ("management", False)]),
         ({"management_bind": ""}, [("http", False)]),
     ],
 )

@@ -70,10 +70,7 @@ def _print_problems(findings: list[dict[str, Any]]) -> None:
 
 
 def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the label and value of each summary line for `own`, the status of the queried node.
-
-    The last lines are optional, as nodes of older releases do not report those fields.
-    """
+    """Return the label and value of each summary line for `own`, the status of the queried node."""
     reasons = "; ".join(own.get("reasons", ()))
     state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
     facts = [
@@ -89,9 +86,8 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("storage", str(own.get("storage"))),
         ("consensus", str(own.get("consensus"))),
         ("version", f"{own.get('version')} {own.get('commit', '')}".strip()),
+        ("format", str(own.get("format"))),
     ]
-    if "format" in own:
-        facts.append(("format", str(own["format"])))
 
     scrub = own.get("scrub")
     if scrub:

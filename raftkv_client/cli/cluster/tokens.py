@@ -70,10 +70,7 @@ def add(
     go straight into a token file. The user's earlier tokens stay valid.
     """
     fields = collect_rules(team, read, write)
-    fields |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
-    if backup:
-        # Older nodes refuse this field, so it is sent only when it is needed.
-        fields["backup"] = True
+    fields |= {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject, "token": not no_token}
     if expires is not None:
         fields["ttl_s"] = parse_duration(expires)
 
@@ -155,10 +152,7 @@ def remove(
         # This is most likely an unset shell variable, which must not remove the whole user.
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole user")
     parts = collect_rules(team, read, write)
-    parts |= {"admin": admin, "metrics": metrics, "subject": subject}
-    if backup:
-        # Older nodes refuse this field, so it is sent only when it is needed.
-        parts["backup"] = True
+    parts |= {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
 
     query = _to_query_parameters({"id": token_id, **parts})
     request = Request("DELETE", f"/v1/names/{quoted(name)}", query)

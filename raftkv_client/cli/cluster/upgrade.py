@@ -22,7 +22,7 @@ def finish_upgrade(
     """
     with connect(timeout=timeout, example=f"raftkv finish-upgrade --url {MOVED_URL}") as db:
         confirm("Afterwards you cannot go back to an older release. Finish the upgrade?", yes=yes)
-        form = db.ask("POST", "/v1/upgrade", read=lambda answer: int(answer.headers.get("raftkv-format", 5)))
+        form = db.ask("POST", "/v1/upgrade", read=lambda answer: int(answer.headers["raftkv-format"]))
     if form < NEWEST_FORMAT:
         raise ClientError(
             f"the node that answered runs an older release, so the store stays at data format {form}; upgrade and "

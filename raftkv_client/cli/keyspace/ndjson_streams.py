@@ -20,7 +20,7 @@ __all__ = ["stream_export", "stream_import"]
 _ROW: Final = re.compile(rb'"mod_revision":\d+,"version":\d+[,}]')
 """Matches near the end of an exported key's line. Text cannot contain it, because quotation marks are escaped."""
 _IMPORT_HEADERS: Final = {"content-type": "application/x-ndjson", "raftkv-only-changes": "true"}
-"""The headers of an import. A node of 0.1.2 ignores `raftkv-only-changes`, and writes every line."""
+"""The headers of an import."""
 
 
 class _LastLine:

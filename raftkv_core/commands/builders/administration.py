@@ -10,11 +10,6 @@ from raftkv_core.commands.typed import cluster
 
 __all__ = [
     "compact",
-    "format_5",
-    "format_6",
-    "format_7",
-    "format_8",
-    "format_9",
     "format_10",
     "quota_remove",
     "quota_set",
@@ -57,46 +52,6 @@ def quota_remove(prefix: bytes) -> bytes:
     return encode_operation(cluster.QuotaRemove(prefix))
 
 
-def format_5() -> bytes:
-    """Build a command that upgrades the store to data format version 5, whose rules then apply to later commands."""
-    return encode_operation(cluster.Format5())
-
-
-def format_6() -> bytes:
-    """Build a command that upgrades the store to data format version 6.
-
-    Releases before 0.1.4 cannot open the store afterwards.
-    """
-    return encode_operation(cluster.Format6())
-
-
-def format_7() -> bytes:
-    """Build a command that upgrades the store to data format version 7.
-
-    Releases before 0.1.5 cannot open the store afterwards.
-    """
-    return encode_operation(cluster.Format7())
-
-
-def format_8() -> bytes:
-    """Build a command that upgrades the store to data format version 8.
-
-    Releases before 0.1.6 cannot open the store afterwards.
-    """
-    return encode_operation(cluster.Format8())
-
-
-def format_9() -> bytes:
-    """Build a command that upgrades the store to data format version 9.
-
-    Releases before 0.1.7 cannot open the store afterwards.
-    """
-    return encode_operation(cluster.Format9())
-
-
 def format_10() -> bytes:
-    """Build a command that upgrades the store to data format version 10, which finishes a rolling upgrade.
-
-    Releases before 0.1.8 cannot open the store afterwards.
-    """
+    """Build a command that upgrades the store to data format version 10."""
     return encode_operation(cluster.Format10())

@@ -1,15 +1,10 @@
-"""Peer requests over `Consensus.ask_member`: integrity checks, snapshot chunks, row readability, digests, health.
-
-Never send these to release 0.1.4, which does not know the message. Release 0.1.5 rejects all but the requests for
-integrity checks (scrubs) and snapshot chunks, and releases up to 0.1.7 reject the health request.
-"""
+"""Peer requests over `Consensus.ask_member`: integrity checks, snapshot chunks, row readability, digests, health."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -112,8 +107,8 @@ async def query_digests(engine: Consensus, node_id: str, history_id: bytes, posi
 async def query_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
     """Return a member's health report.
 
-    With `via`, the request is relayed through that member. The report is empty if the release of `node_id` sends no
-    reports, or if `via` cannot relay the request. Raises Unavailable.
+    With `via`, the request is relayed through that member. The report is empty if the request is refused.
+    Raises Unavailable.
     """
     answer = await _exchange(engine, via or node_id, _Health(node_id if via else ""), timeout_s)
     return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)
@@ -121,10 +116,7 @@ async def query_health(engine: Consensus, node_id: str, timeout_s: float, via: s
 
 async def _exchange(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> _Response:
     encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
-    answer = _Response(refusal="the member runs an older release")
-    with suppress(msgspec.DecodeError):
-        answer = msgspec.msgpack.decode(encoded, type=_Response)
-    return answer
+    return msgspec.msgpack.decode(encoded, type=_Response)
 
 
 async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> bytes:

@@ -23,8 +23,7 @@ __all__ = ["LOST", "RepairFiles"]
 LOST: Final = "the store was lost, and the log alone cannot rebuild it"
 """The reason for repairing a missing store.
 
-This repair changes no file until the snapshot is complete. The operator may put the store back, and release 0.1.5
-would remove a store that it finds beside `damaged/`.
+This repair changes no file until the snapshot is complete, because the operator may put the store back.
 """
 
 

@@ -26,7 +26,7 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
     idle_s: float = 0
     """How long the member has had no entries to receive, sync or apply."""
     stuck_s: float = 0
-    """How long the member has been busy without progress; always 0 from release 0.1.8."""
+    """How long the member has been busy without progress."""
     leader_priority: int = 0
     leader_held_s: int = 0
     """Seconds for which a manual leadership transfer requested at this member remains in force."""

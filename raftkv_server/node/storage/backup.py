@@ -118,8 +118,10 @@ def _refuse_foreign_format(source: Path, head: bytes) -> None:
 
 
 def read_members(source: Path) -> list[str]:
-    """Return the ids of the members of the backup's cluster; before release 0.1.4, also of its former ones. Raises
-    OSError or StreamInvalid."""
+    """Return the ids of the members of the backup's cluster. An old backup also names its former members.
+
+    Raises OSError or StreamInvalid.
+    """
     return [key.decode() for key in keys_of_table(snapshot_in(source), "members")]
 
 

@@ -30,6 +30,7 @@ from tests.server.fsm.strategies import (
     small_settings,
     weighted,
 )
+from tests.support.old_formats import raise_format
 
 steps = long_lists(st.tuples(actions, st.sampled_from([0, 0, 0, 0, 1])), 70)
 interruptions = weighted(
@@ -220,7 +221,7 @@ def test_compare_and_set_has_the_same_outcome_in_a_batch_as_alone(storages: Stor
     with Node(storages) as together, Node(storages) as alone:
         for node in (together, alone):
             node.begin({})
-            node.do(commands.format_6(), commands.quota_set(b"a", bytes_max=50), commands.quota_count(b"a"))
+            node.do(raise_format(6), commands.quota_set(b"a", bytes_max=50), commands.quota_count(b"a"))
         outcomes = together.do(*sent)
         with one_by_one():
             assert alone.do(*sent) == outcomes

@@ -15,6 +15,7 @@ from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.verify import contradictions
 from tests.server.fsm.harness import Node
+from tests.support.old_formats import raise_format
 
 LEASE = 7
 HELD = MovedKey(b"app/lock", b"me", LEASE, 20, 20, 1)
@@ -30,7 +31,7 @@ def node(storages):
     """It follows at revision 50. After the test, its tables must agree with each other."""
     node = Node(storages)
     node.begin()
-    assert statuses(node, c.format_8(), copy(50, HELD, is_last=False), copy(50, PLAIN)) == [Status.OK] * 3
+    assert statuses(node, raise_format(8), copy(50, HELD, is_last=False), copy(50, PLAIN)) == [Status.OK] * 3
     yield node
     node.commit()
     with node.storage.read() as txn:
@@ -109,7 +110,7 @@ def test_migration_requires_an_empty_store(storages):
     """It takes one whose keys are gone, unless that has used later revisions."""
     node = Node(storages)
     node.begin()
-    assert statuses(node, c.format_8(), c.put(b"a", b""), copy(50))[-1] == Status.INVALID
+    assert statuses(node, raise_format(8), c.put(b"a", b""), copy(50))[-1] == Status.INVALID
     assert statuses(node, c.delete(b"a"), copy(1), copy(50))[1:] == [Status.INVALID, Status.OK]
     node.close()
 
@@ -169,7 +170,7 @@ def test_reading_changes_at_the_revision_copied_from_etcd_raises_compacted():
 
     async def scenario():
         store = MachineStore()
-        store.apply(c.format_8())
+        store.apply(raise_format(8))
         store.apply(copy(40, PLAIN))
         with pytest.raises(Compacted):
             await store.changes(39, from_compacted=True)

@@ -9,6 +9,7 @@ from raftkv_core import commands as c
 from raftkv_core.commands import RULES_MAX, MovedName, MovedRole, Permission, Status
 from raftkv_server.auth.caller_permissions import Caller, Validity
 from raftkv_server.fsm.user_records import decode_users
+from tests.support.old_formats import raise_format
 
 HASH = "$2a$04$" + "x" * 53
 READ = Permission(b"a", b"c")
@@ -29,7 +30,7 @@ def stored(node):
 def moving(begun):
     """A store that follows etcd, from which it has the user `ann` with the role `old`."""
     users = c.move_names("etcd", [MovedName("ann")], 1, [MovedRole("old", [READ], ["ann"])])
-    assert not any(statuses(begun, c.format_9(), c.move_copy("etcd", 5, [], is_last=True), users))
+    assert not any(statuses(begun, raise_format(9), c.move_copy("etcd", 5, [], is_last=True), users))
     return begun
 
 

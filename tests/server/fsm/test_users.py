@@ -13,6 +13,7 @@ from raftkv_server.fsm.storage.meta import USERS_KEY
 from raftkv_server.fsm.storage.scrub import find_damage
 from tests.server.fsm.harness import Node
 from tests.server.fsm.strategies import compare_and_sets
+from tests.support.old_formats import raise_format
 
 RED, BLUE, GONE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
 TEAMS = (c.name_add("red", write=["*"]), c.name_add("blue", write=["*"]))
@@ -137,10 +138,10 @@ def test_command_labelled_with_its_author_has_the_same_result_since_format_6(beg
     with Node(storages) as plain:
         plain.begin()
         for node in (begun, plain):
-            node.do(*TEAMS, c.format_5())
+            node.do(*TEAMS, raise_format(5))
         assert begun.do(label + command)[0].status == Status.RIGHTS_CHANGED
         for node in (begun, plain):
-            node.do(c.format_6())
+            node.do(raise_format(6))
         assert begun.do(label + command, command) == plain.do(command, command)
         assert begun.machine.state.kv_digest == plain.machine.state.kv_digest
 
@@ -162,7 +163,7 @@ def orphaned(request, begun):
     owner = principal_head(encode_principal("old", 3)) if request.param == "deleted owner" else b""
     begun.do(*(owner + c.lease_grant(lease, 900) for lease in (7, 8, 9)))
     begun.do(*(owner + c.put(key, b"", lease=lease) for key, lease in ((b"a/1", 7), (b"a/2", 8), (b"b", 8))))
-    begun.do(c.name_remove("old"), c.format_9())
+    begun.do(c.name_remove("old"), raise_format(9))
     return begun
 
 

@@ -20,6 +20,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.frontend import worker
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.writes.format_gate import BASE_FORMAT
 from raftkv_server.process.datadir import DataDirectory, Layout, write_file
 from raftkv_testing.simulation.virtual import run_virtual
 from tests.support.waiting import until
@@ -32,8 +33,8 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 @pytest.fixture(autouse=True)
 def timekeeper_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run nodes as after an upgrade: no format 5 and no times, whose commands would come between those that tests
-    count. A module that needs them overrides this fixture."""
+    """Propose no timestamps, whose entries would come between those that tests count. A module that needs them
+    overrides this fixture."""
     monkeypatch.setattr(
         "raftkv_server.node.writes.revision_times.RevisionTimeRecorder.poll", lambda _self, **_options: None
     )
@@ -77,7 +78,8 @@ class Tape:
         return Entry(self.index, self.term, EntryKind.COMMAND, data)
 
     def genesis(self) -> Entry:
-        return self.entry(commands.genesis(b"c" * 16, HISTORY, dict(DEFAULTS)))
+        """Return the entry that begins a cluster, and gives its store the format in which nodes write."""
+        return self.entry(commands.genesis(b"c" * 16, HISTORY, dict(DEFAULTS)), commands.format_10())
 
     def put(self, key: bytes = b"key", value: bytes = b"value") -> Entry:
         return self.entry(commands.put(key, value))
@@ -142,6 +144,11 @@ def config_of() -> Callable[..., Config]:
     return make_config
 
 
+def has_settled(machine: StateMachine) -> bool:
+    """Return whether a new node has applied its own first commands: its report, and the raise of its format."""
+    return bool(machine.members) and (machine.state.format_version >= BASE_FORMAT or machine.is_sealed)
+
+
 StartNode = Callable[..., AbstractAsyncContextManager[NodeRuntime]]
 
 
@@ -163,8 +170,8 @@ def start_node(tmp_path: Path, logger: Log) -> StartNode:
             await node.start()
             stop = asyncio.Event()
             try:
-                if wait_for_report:  # of its formats; until then, a new node refuses long keys and newer commands
-                    await until(lambda: not node.ready or node.parts.machine.members)
+                if wait_for_report:
+                    await until(lambda: not node.ready or has_settled(node.parts.machine))
                 yield node
                 if crash:
                     node.parts.node_machine.fatal("the test kills it")

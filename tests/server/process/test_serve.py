@@ -141,7 +141,7 @@ def test_node_is_forked_unless_a_plugin_is_fork_unsafe(
     serve.ready()
     [node] = supervisor.children()
     assert serve.said.count("imported") == (1 if is_fork else 2)
-    assert node.cmdline()[-3:] == ["raftkv_server.node", str(serve.data.resolved_file), "raftkv_core.node"]
+    assert node.cmdline()[-2:] == ["raftkv_server.node", str(serve.data.resolved_file)]
     assert node.environ()["RAFTKV_RESOLVED"] == str(serve.data.resolved_file)
     assert os.getsid(node.pid) == node.pid
     ours, its = ({fd.readlink().name for fd in Path(f"/proc/{p.pid}/fd").iterdir()} for p in (supervisor, node))

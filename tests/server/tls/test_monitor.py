@@ -32,6 +32,7 @@ def configure(
         lines += [
             f"{LISTENER} = '{listener['tls_certificate_file']}'",
             f"transport.http.tls_key_file = '{listener['tls_key_file']}'",
+            "transport.http.insecure = true",
         ]
     (folder / "raftkv.toml").write_text("\n".join(lines))
     return folder / "raftkv.toml"

@@ -125,8 +125,8 @@ async def _has_member_with(store: Store, node_id: str, address: str) -> bool:
 async def _check_sizes(req: Request, node_id: str) -> None:
     """Raise InvalidRequest unless the joining node supports the largest keys and values that this cluster allows.
 
-    The node `node_id` states its limits in the request headers `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes`. Nodes of
-    older releases send neither header, and are assumed to have the default limits.
+    The node `node_id` states its limits in the request headers `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes`. If a
+    script sends neither header, the node is assumed to have the default limits.
     """
     sizes = (await req.store.status())["sizes"]
     for what, default_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):

@@ -22,15 +22,16 @@ from raftkv_server.fsm.storage.range_counts import keys_added
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
 from raftkv_server.node.corruption.bad_rows import can_read, rows_of
 from tests.server.fsm.harness import Node
+from tests.support.old_formats import raise_format
 
 
 @contextmanager
-def filled(storages, raising):
+def filled(storages, format_version):
     """A store with rows in every table."""
     with Node(storages, CheckedStorage(storages.new())) as node:
         node.begin()
         node.commit()
-        node.do(raising())
+        node.do(raise_format(format_version))
         node.do(c.report("node1", [1], low_space=False), c.name_add("red"), c.lease_grant(7, 5_000))
         node.do(c.put(b"a", b"1"), c.put(b"a", b"2"), c.put(b"gone", b"3"), c.delete(b"gone"))
         node.do(c.put(b"leased", b"4", lease=7, idempotency_key=b"once"))
@@ -59,7 +60,7 @@ def replaced(node, table, key, new_key, new_row):
 
 def test_scrub_detects_every_flipped_bit_in_format_7(storages):
     """This covers keys and contents of all tables, including rows from before the format was raised."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         assert {table for table, _key, _row in stored_rows(node)} == {*TABLES}
         for table, key, row in stored_rows(node):
             for at in range(len(key + row)):
@@ -70,10 +71,10 @@ def test_scrub_detects_every_flipped_bit_in_format_7(storages):
                     assert find_damage(txn), (table, key, at)
 
 
-@pytest.mark.parametrize("raising", [c.format_6, c.format_7])
-def test_scrub_detects_every_missing_row(storages, raising):
+@pytest.mark.parametrize("format_version", [6, 7])
+def test_scrub_detects_every_missing_row(storages, format_version):
     """The missing row may belong to the keys, the history or an index."""
-    with filled(storages, raising) as node:
+    with filled(storages, format_version) as node:
         with node.storage.read() as txn:
             assert find_damage(txn) == ""
         for table, key, _row in stored_rows(node, {*TABLES} - {"meta"}):
@@ -83,7 +84,7 @@ def test_scrub_detects_every_missing_row(storages, raising):
 
 def test_scrub_detects_a_flipped_bit_in_format_6_rows_that_have_no_checksum(storages):
     """Release 0.1.4 can read the rows. The scrub finds a flipped bit, and a snapshot fails."""
-    with filled(storages, c.format_6) as node:
+    with filled(storages, 6) as node:
         assert not any(has_checksum(row) for _table, _key, row in stored_rows(node))
         for table, key, row in stored_rows(node, ["kv", "lease", "dedupe", "members"]):
             for at in range(len(row)):
@@ -95,7 +96,7 @@ def test_scrub_detects_a_flipped_bit_in_format_6_rows_that_have_no_checksum(stor
 
 def test_reading_a_corrupt_historical_value_raises_storage_damaged(storages):
     """Neither at its revision nor to a watch, while the newest one still is."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         table, key, row = stored_rows(node, ["changes"])[1]
         with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
             assert reads.get(txn, b"a").value == b"2"
@@ -106,7 +107,7 @@ def test_reading_a_corrupt_historical_value_raises_storage_damaged(storages):
 
 def test_a_plugin_can_decode_the_records_that_it_stores(storages):
     """With the released function."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         assert [c.decode_record(row).value for _table, _key, row in stored_rows(node, ["kv"])] == [b"2", b"4"]
 
 
@@ -115,7 +116,7 @@ def test_writes_during_a_scrub_are_not_reported_as_corruption(storages, monkeypa
     """Puts, deletes, leases and compactions land before and behind its cursor."""
     monkeypatch.setattr(scrub, "STEP_ROWS", 5)
     choice = random.Random(1)
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         for _ in range(6):
             running, storage = kind(), node.storage if kind is Scrub else node.storage.engine
             while not running.is_done:
@@ -141,7 +142,7 @@ def test_writes_during_a_scrub_are_not_reported_as_corruption(storages, monkeypa
 @pytest.mark.parametrize("sub", range(3))
 def test_corrupt_value_at_the_compacted_revision_does_not_stop_the_commit(storages, sub):
     """Dropping it makes the store whole."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         keys = [b"x", b"y", b"z"]
         node.do(*[c.txn([], c.op_puts(keys, keys))] * 2)
         node.commit()
@@ -154,10 +155,10 @@ def test_corrupt_value_at_the_compacted_revision_does_not_stop_the_commit(storag
             assert find_damage(txn) == ""
 
 
-@pytest.mark.parametrize("raising", [c.format_6, c.format_7])
-def test_missing_history_row_fails_every_history_reader(storages, raising):
+@pytest.mark.parametrize("format_version", [6, 7])
+def test_missing_history_row_fails_every_history_reader(storages, format_version):
     """Watches, counts, versions and backups fail, wherever in a revision or in the history the gap is."""
-    with filled(storages, raising) as node:
+    with filled(storages, format_version) as node:
         keys, epoch = [b"x", b"y", b"z"], node.machine.history_id.hex()
         node.do(*[c.txn([], c.op_puts(keys, keys))] * 2)
         node.commit()
@@ -181,7 +182,7 @@ def test_missing_history_row_fails_every_history_reader(storages, raising):
 
 def test_revisions_skipped_by_an_import_are_not_corruption(storages):
     """A watch from the new base gets the changes after it."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         node.do(c.delete(b"a"), c.delete(b"leased"), c.skip_revisions(500), c.put(b"a", b""))
         node.commit()
         with node.storage.read() as txn:
@@ -198,7 +199,7 @@ def test_scrub_distinguishes_corrupt_keys_from_corrupt_values(storages):
                 census.step(txn._txn)
         return census.unreadable_tables, census.bad_keys
 
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         _table, key, row = stored_rows(node, ["kv"])[1]
         assert census_with(b"", b"") == ({"kv"}, [])
         for at in range(len(key)):
@@ -224,7 +225,7 @@ def test_write_is_refused_if_it_depends_on_a_corrupt_row(storages, table, comman
     def passes(data):
         return can_read(node.storage, node.machine.leases, rows_of(decode_command(data).operation), may_scan=True)
 
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         assert passes(command)
         _table, key, row = stored_rows(node, [table])[-1]
         with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
@@ -234,7 +235,7 @@ def test_write_is_refused_if_it_depends_on_a_corrupt_row(storages, table, comman
 
 def test_no_digests_are_returned_after_an_entry_fails_on_a_corrupt_row(storages):
     """Otherwise two members that stop at the same bad row would outvote the whole one."""
-    with filled(storages, c.format_7) as node:
+    with filled(storages, 7) as node:
         machine, (table, key, row) = node.machine, stored_rows(node, ["kv"])[0]
         with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
             txn.commit()

@@ -1198,7 +1198,7 @@ func (x *ForgetWitnessRequest) GetConfirmed() bool {
 type Refusal struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`   // "": there is none
-	Witness       string                 `protobuf:"bytes,2,opt,name=witness,proto3" json:"witness,omitempty"` // node id of the peer that caused it; "" if release 0.1.5 stored it
+	Witness       string                 `protobuf:"bytes,2,opt,name=witness,proto3" json:"witness,omitempty"` // node id of the peer that caused it; "" if an old state file names none
 	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // where that peer responded
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1695,7 +1695,7 @@ type ReadIndexRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TimeoutMs uint64                 `protobuf:"varint,1,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// Only between members: the requester, and the highest term that it knew after the read had begun. Its request
-	// then counts as its confirmation of the leader. Releases up to 0.1.6 neither send nor read these.
+	// then counts as its confirmation of the leader.
 	Asker         string `protobuf:"bytes,2,opt,name=asker,proto3" json:"asker,omitempty"`
 	AskerTerm     uint64 `protobuf:"varint,3,opt,name=asker_term,json=askerTerm,proto3" json:"asker_term,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -190,7 +190,7 @@ func (e *Engine) wouldWin(ctx context.Context, running *running, own *peerpb.Can
 }
 
 // requestLossConfirmation asks one voter, which may be this member, whether it has lost the leader too. The result is
-// nil, which counts as no, for the lost leader itself and for a voter that is unreachable or too old to know the call.
+// nil, which counts as no, for the lost leader itself and for a voter that is unreachable.
 func (e *Engine) requestLossConfirmation(ctx context.Context, running *running, voter raft.Server, leader peers.Address,
 	own *peerpb.Candidacy,
 ) *peerpb.Candidacy {

@@ -4,14 +4,12 @@ import (
 	"context"
 
 	"github.com/hashicorp/raft"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peers"
 )
 
-// DescribeMember asks another member's node to describe itself. The result is empty if its release lacks this call.
+// DescribeMember asks another member's node to describe itself.
 func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberRequest) (*pb.Description, error) {
 	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
 	defer cancel()
@@ -20,9 +18,6 @@ func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberR
 		return nil, unavailable("%s is not a member", request.GetNodeId())
 	}
 	response, err := e.describe(ctx, server, request.GetQuestion())
-	if status.Code(err) == codes.Unimplemented {
-		return &pb.Description{}, nil
-	}
 	if err != nil {
 		return nil, unavailable("%s did not answer: %v", server.ID, err)
 	}

@@ -44,15 +44,6 @@ func (s *peerService) ReadIndex(ctx context.Context, request *pb.ReadIndexReques
 	return &pb.ReadIndexResponse{Index: index}, nil
 }
 
-// Confirm reports whether this member knows no higher term. A member knows a term before it votes in it.
-func (s *peerService) Confirm(_ context.Context, request *peerpb.ConfirmRequest) (*peerpb.ConfirmResponse, error) {
-	running, err := s.engine.requireRunning()
-	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	return &peerpb.ConfirmResponse{Confirmed: running.raft.CurrentTerm() <= request.GetTerm()}, nil
-}
-
 func (s *peerService) Change(ctx context.Context, request *pb.ChangeRequest) (*peerpb.PeerChangeResponse, error) {
 	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
 	defer cancel()

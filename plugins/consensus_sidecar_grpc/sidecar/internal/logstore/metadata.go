@@ -33,7 +33,7 @@ const (
 // metadata keeps term, vote and the list of segments in raft-wal's own bbolt file, and adds a checksum. It reads the
 // file once, and writes all of its content at each change.
 //
-// Releases up to 0.1.4 change the file and leave the checksum. So a checksum names its transaction, and counts only
+// An old file may have changes that left its checksum behind. So a checksum names its transaction, and counts only
 // while that is the newest.
 type metadata struct {
 	path     string
@@ -98,7 +98,7 @@ func (m *metadata) read(tx *bbolt.Tx, file []byte) error {
 		m.values[string(key)] = bytes.Clone(value)
 	}
 
-	// Releases up to 0.1.4 change the file without updating the checksum, which then has an older transaction's id.
+	// A checksum that a change has left behind has an older transaction's id.
 	stored, computed := metaBucket.Get([]byte(checksumKey)), m.checksum(tx)
 	isChecksumCurrent := bytes.HasPrefix(stored, computed[:transactionIDBytes])
 	if isChecksumCurrent && !bytes.Equal(stored, computed) {

@@ -358,7 +358,7 @@ func (x *Welcome) GetIntroduction() *Introduction {
 	return nil
 }
 
-// What both ends add since release 0.1.5.
+// What both ends add if they have a log.
 type Introduction struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Process       string                 `protobuf:"bytes,1,opt,name=process,proto3" json:"process,omitempty"`                       // differs between any two processes
@@ -496,7 +496,7 @@ type SavedMarks struct {
 	Witness       string                 `protobuf:"bytes,3,opt,name=witness,proto3" json:"witness,omitempty"`                                                                       // as in consensus.Refusal
 	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`
 	Forgotten     []string               `protobuf:"bytes,5,rep,name=forgotten,proto3" json:"forgotten,omitempty"`                                                                         // witnesses to meet before this member votes; "" stands for all members
-	Meetings      map[string]*Meeting    `protobuf:"bytes,6,rep,name=meetings,proto3" json:"meetings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node id; release 0.1.6 ignores and drops them
+	Meetings      map[string]*Meeting    `protobuf:"bytes,6,rep,name=meetings,proto3" json:"meetings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -782,94 +782,6 @@ func (x *ForwardRequest) GetTimeoutMs() uint64 {
 	return 0
 }
 
-type ConfirmRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Term          uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ConfirmRequest) Reset() {
-	*x = ConfirmRequest{}
-	mi := &file_peer_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ConfirmRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ConfirmRequest) ProtoMessage() {}
-
-func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
-func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *ConfirmRequest) GetTerm() uint64 {
-	if x != nil {
-		return x.Term
-	}
-	return 0
-}
-
-type ConfirmResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Confirmed     bool                   `protobuf:"varint,1,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ConfirmResponse) Reset() {
-	*x = ConfirmResponse{}
-	mi := &file_peer_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ConfirmResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ConfirmResponse) ProtoMessage() {}
-
-func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
-func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *ConfirmResponse) GetConfirmed() bool {
-	if x != nil {
-		return x.Confirmed
-	}
-	return false
-}
-
 type PeerChangeResponse struct {
 	state         protoimpl.MessageState      `protogen:"open.v1"`
 	Response      *consensuspb.ChangeResponse `protobuf:"bytes,1,opt,name=response,proto3" json:"response,omitempty"`
@@ -880,7 +792,7 @@ type PeerChangeResponse struct {
 
 func (x *PeerChangeResponse) Reset() {
 	*x = PeerChangeResponse{}
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -892,7 +804,7 @@ func (x *PeerChangeResponse) String() string {
 func (*PeerChangeResponse) ProtoMessage() {}
 
 func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -905,7 +817,7 @@ func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerChangeResponse.ProtoReflect.Descriptor instead.
 func (*PeerChangeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{13}
+	return file_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PeerChangeResponse) GetResponse() *consensuspb.ChangeResponse {
@@ -935,7 +847,7 @@ type Candidacy struct {
 
 func (x *Candidacy) Reset() {
 	*x = Candidacy{}
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +859,7 @@ func (x *Candidacy) String() string {
 func (*Candidacy) ProtoMessage() {}
 
 func (x *Candidacy) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +872,7 @@ func (x *Candidacy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidacy.ProtoReflect.Descriptor instead.
 func (*Candidacy) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{14}
+	return file_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Candidacy) GetNodeId() string {
@@ -1006,7 +918,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_peer_proto_msgTypes[15]
+	mi := &file_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +930,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[15]
+	mi := &file_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +943,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{15}
+	return file_peer_proto_rawDescGZIP(), []int{13}
 }
 
 type ProbeResponse struct {
@@ -1047,7 +959,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_peer_proto_msgTypes[16]
+	mi := &file_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +971,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[16]
+	mi := &file_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +984,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{16}
+	return file_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ProbeResponse) GetLast() *consensuspb.Position {
@@ -1179,11 +1091,7 @@ const file_peer_proto_rawDesc = "" +
 	"\aentries\x18\x01 \x03(\fR\aentries\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x03 \x01(\x04R\ttimeoutMs\"$\n" +
-	"\x0eConfirmRequest\x12\x12\n" +
-	"\x04term\x18\x01 \x01(\x04R\x04term\"/\n" +
-	"\x0fConfirmResponse\x12\x1c\n" +
-	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\"a\n" +
+	"timeout_ms\x18\x03 \x01(\x04R\ttimeoutMs\"a\n" +
 	"\x12PeerChangeResponse\x125\n" +
 	"\bresponse\x18\x01 \x01(\v2\x19.consensus.ChangeResponseR\bresponse\x12\x14\n" +
 	"\x05moved\x18\x02 \x01(\bR\x05moved\"\xa4\x01\n" +
@@ -1211,11 +1119,10 @@ const file_peer_proto_rawDesc = "" +
 	"KIND_CALLS\x10\x02\x12\f\n" +
 	"\bKIND_ASK\x10\x032[\n" +
 	"\tBeginning\x12N\n" +
-	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\xe9\x04\n" +
+	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\x93\x04\n" +
 	"\x04Peer\x12I\n" +
 	"\aForward\x12#.raftkv.sidecar.peer.ForwardRequest\x1a\x19.consensus.SubmitResponse\x12F\n" +
-	"\tReadIndex\x12\x1b.consensus.ReadIndexRequest\x1a\x1c.consensus.ReadIndexResponse\x12T\n" +
-	"\aConfirm\x12#.raftkv.sidecar.peer.ConfirmRequest\x1a$.raftkv.sidecar.peer.ConfirmResponse\x12K\n" +
+	"\tReadIndex\x12\x1b.consensus.ReadIndexRequest\x1a\x1c.consensus.ReadIndexResponse\x12K\n" +
 	"\x06Change\x12\x18.consensus.ChangeRequest\x1a'.raftkv.sidecar.peer.PeerChangeResponse\x12L\n" +
 	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12N\n" +
 	"\x05Probe\x12!.raftkv.sidecar.peer.ProbeRequest\x1a\".raftkv.sidecar.peer.ProbeResponse\x12M\n" +
@@ -1235,7 +1142,7 @@ func file_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_peer_proto_goTypes = []any{
 	(Kind)(0),                               // 0: raftkv.sidecar.peer.Kind
 	(*Challenge)(nil),                       // 1: raftkv.sidecar.peer.Challenge
@@ -1249,62 +1156,58 @@ var file_peer_proto_goTypes = []any{
 	(*StandRequest)(nil),                    // 9: raftkv.sidecar.peer.StandRequest
 	(*StandResponse)(nil),                   // 10: raftkv.sidecar.peer.StandResponse
 	(*ForwardRequest)(nil),                  // 11: raftkv.sidecar.peer.ForwardRequest
-	(*ConfirmRequest)(nil),                  // 12: raftkv.sidecar.peer.ConfirmRequest
-	(*ConfirmResponse)(nil),                 // 13: raftkv.sidecar.peer.ConfirmResponse
-	(*PeerChangeResponse)(nil),              // 14: raftkv.sidecar.peer.PeerChangeResponse
-	(*Candidacy)(nil),                       // 15: raftkv.sidecar.peer.Candidacy
-	(*ProbeRequest)(nil),                    // 16: raftkv.sidecar.peer.ProbeRequest
-	(*ProbeResponse)(nil),                   // 17: raftkv.sidecar.peer.ProbeResponse
-	nil,                                     // 18: raftkv.sidecar.peer.SavedMarks.MarksEntry
-	nil,                                     // 19: raftkv.sidecar.peer.SavedMarks.MeetingsEntry
-	nil,                                     // 20: raftkv.sidecar.peer.ProbeResponse.MarksEntry
-	(*consensuspb.Membership)(nil),          // 21: consensus.Membership
-	(*consensuspb.ChangeResponse)(nil),      // 22: consensus.ChangeResponse
-	(*consensuspb.Position)(nil),            // 23: consensus.Position
-	(*consensuspb.ReadIndexRequest)(nil),    // 24: consensus.ReadIndexRequest
-	(*consensuspb.ChangeRequest)(nil),       // 25: consensus.ChangeRequest
-	(*consensuspb.ListMembersRequest)(nil),  // 26: consensus.ListMembersRequest
-	(*consensuspb.DescribeRequest)(nil),     // 27: consensus.DescribeRequest
-	(*consensuspb.SubmitResponse)(nil),      // 28: consensus.SubmitResponse
-	(*consensuspb.ReadIndexResponse)(nil),   // 29: consensus.ReadIndexResponse
-	(*consensuspb.ListMembersResponse)(nil), // 30: consensus.ListMembersResponse
-	(*consensuspb.Description)(nil),         // 31: consensus.Description
+	(*PeerChangeResponse)(nil),              // 12: raftkv.sidecar.peer.PeerChangeResponse
+	(*Candidacy)(nil),                       // 13: raftkv.sidecar.peer.Candidacy
+	(*ProbeRequest)(nil),                    // 14: raftkv.sidecar.peer.ProbeRequest
+	(*ProbeResponse)(nil),                   // 15: raftkv.sidecar.peer.ProbeResponse
+	nil,                                     // 16: raftkv.sidecar.peer.SavedMarks.MarksEntry
+	nil,                                     // 17: raftkv.sidecar.peer.SavedMarks.MeetingsEntry
+	nil,                                     // 18: raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	(*consensuspb.Membership)(nil),          // 19: consensus.Membership
+	(*consensuspb.ChangeResponse)(nil),      // 20: consensus.ChangeResponse
+	(*consensuspb.Position)(nil),            // 21: consensus.Position
+	(*consensuspb.ReadIndexRequest)(nil),    // 22: consensus.ReadIndexRequest
+	(*consensuspb.ChangeRequest)(nil),       // 23: consensus.ChangeRequest
+	(*consensuspb.ListMembersRequest)(nil),  // 24: consensus.ListMembersRequest
+	(*consensuspb.DescribeRequest)(nil),     // 25: consensus.DescribeRequest
+	(*consensuspb.SubmitResponse)(nil),      // 26: consensus.SubmitResponse
+	(*consensuspb.ReadIndexResponse)(nil),   // 27: consensus.ReadIndexResponse
+	(*consensuspb.ListMembersResponse)(nil), // 28: consensus.ListMembersResponse
+	(*consensuspb.Description)(nil),         // 29: consensus.Description
 }
 var file_peer_proto_depIdxs = []int32{
 	0,  // 0: raftkv.sidecar.peer.Greeting.kind:type_name -> raftkv.sidecar.peer.Kind
 	5,  // 1: raftkv.sidecar.peer.Greeting.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	5,  // 2: raftkv.sidecar.peer.Welcome.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	6,  // 3: raftkv.sidecar.peer.Introduction.mark:type_name -> raftkv.sidecar.peer.Mark
-	18, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
-	19, // 5: raftkv.sidecar.peer.SavedMarks.meetings:type_name -> raftkv.sidecar.peer.SavedMarks.MeetingsEntry
-	21, // 6: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
-	22, // 7: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
-	23, // 8: raftkv.sidecar.peer.Candidacy.last:type_name -> consensus.Position
-	23, // 9: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
-	20, // 10: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	16, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
+	17, // 5: raftkv.sidecar.peer.SavedMarks.meetings:type_name -> raftkv.sidecar.peer.SavedMarks.MeetingsEntry
+	19, // 6: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
+	20, // 7: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
+	21, // 8: raftkv.sidecar.peer.Candidacy.last:type_name -> consensus.Position
+	21, // 9: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
+	18, // 10: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
 	6,  // 11: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
 	8,  // 12: raftkv.sidecar.peer.SavedMarks.MeetingsEntry.value:type_name -> raftkv.sidecar.peer.Meeting
 	6,  // 13: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
 	9,  // 14: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
 	11, // 15: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
-	24, // 16: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
-	12, // 17: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
-	25, // 18: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
-	26, // 19: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
-	16, // 20: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
-	15, // 21: raftkv.sidecar.peer.Peer.ConfirmLoss:input_type -> raftkv.sidecar.peer.Candidacy
-	27, // 22: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
-	10, // 23: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
-	28, // 24: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
-	29, // 25: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
-	13, // 26: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
-	14, // 27: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
-	30, // 28: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
-	17, // 29: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
-	15, // 30: raftkv.sidecar.peer.Peer.ConfirmLoss:output_type -> raftkv.sidecar.peer.Candidacy
-	31, // 31: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
-	23, // [23:32] is the sub-list for method output_type
-	14, // [14:23] is the sub-list for method input_type
+	22, // 16: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
+	23, // 17: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
+	24, // 18: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
+	14, // 19: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
+	13, // 20: raftkv.sidecar.peer.Peer.ConfirmLoss:input_type -> raftkv.sidecar.peer.Candidacy
+	25, // 21: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
+	10, // 22: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
+	26, // 23: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
+	27, // 24: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
+	12, // 25: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
+	28, // 26: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
+	15, // 27: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
+	13, // 28: raftkv.sidecar.peer.Peer.ConfirmLoss:output_type -> raftkv.sidecar.peer.Candidacy
+	29, // 29: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
+	22, // [22:30] is the sub-list for method output_type
+	14, // [14:22] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name
@@ -1321,7 +1224,7 @@ func file_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peer_proto_rawDesc), len(file_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   20,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -126,7 +126,6 @@ var Beginning_ServiceDesc = grpc.ServiceDesc{
 const (
 	Peer_Forward_FullMethodName     = "/raftkv.sidecar.peer.Peer/Forward"
 	Peer_ReadIndex_FullMethodName   = "/raftkv.sidecar.peer.Peer/ReadIndex"
-	Peer_Confirm_FullMethodName     = "/raftkv.sidecar.peer.Peer/Confirm"
 	Peer_Change_FullMethodName      = "/raftkv.sidecar.peer.Peer/Change"
 	Peer_ListMembers_FullMethodName = "/raftkv.sidecar.peer.Peer/ListMembers"
 	Peer_Probe_FullMethodName       = "/raftkv.sidecar.peer.Peer/Probe"
@@ -142,16 +141,13 @@ type PeerClient interface {
 	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (*consensuspb.SubmitResponse, error)
 	// Returns a read index as the leader; see FRAME_READ_INDEX.
 	ReadIndex(ctx context.Context, in *consensuspb.ReadIndexRequest, opts ...grpc.CallOption) (*consensuspb.ReadIndexResponse, error)
-	// Whether this member knows no term above the given one. Leaders of the first release use this call; later ones use
-	// a heartbeat.
-	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
 	// Both calls are for the leader.
 	Change(ctx context.Context, in *consensuspb.ChangeRequest, opts ...grpc.CallOption) (*PeerChangeResponse, error)
 	ListMembers(ctx context.Context, in *consensuspb.ListMembersRequest, opts ...grpc.CallOption) (*consensuspb.ListMembersResponse, error)
 	Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.CallOption) (*ProbeResponse, error)
-	// Asks whether this member has lost the leader of the caller's term too. Release 0.1.4 lacks this call.
+	// Asks whether this member has lost the leader of the caller's term too.
 	ConfirmLoss(ctx context.Context, in *Candidacy, opts ...grpc.CallOption) (*Candidacy, error)
-	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
+	// Returns StateMachine.Describe of this member's node.
 	Describe(ctx context.Context, in *consensuspb.DescribeRequest, opts ...grpc.CallOption) (*consensuspb.Description, error)
 }
 
@@ -177,16 +173,6 @@ func (c *peerClient) ReadIndex(ctx context.Context, in *consensuspb.ReadIndexReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(consensuspb.ReadIndexResponse)
 	err := c.cc.Invoke(ctx, Peer_ReadIndex_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ConfirmResponse)
-	err := c.cc.Invoke(ctx, Peer_Confirm_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -251,16 +237,13 @@ type PeerServer interface {
 	Forward(context.Context, *ForwardRequest) (*consensuspb.SubmitResponse, error)
 	// Returns a read index as the leader; see FRAME_READ_INDEX.
 	ReadIndex(context.Context, *consensuspb.ReadIndexRequest) (*consensuspb.ReadIndexResponse, error)
-	// Whether this member knows no term above the given one. Leaders of the first release use this call; later ones use
-	// a heartbeat.
-	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
 	// Both calls are for the leader.
 	Change(context.Context, *consensuspb.ChangeRequest) (*PeerChangeResponse, error)
 	ListMembers(context.Context, *consensuspb.ListMembersRequest) (*consensuspb.ListMembersResponse, error)
 	Probe(context.Context, *ProbeRequest) (*ProbeResponse, error)
-	// Asks whether this member has lost the leader of the caller's term too. Release 0.1.4 lacks this call.
+	// Asks whether this member has lost the leader of the caller's term too.
 	ConfirmLoss(context.Context, *Candidacy) (*Candidacy, error)
-	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
+	// Returns StateMachine.Describe of this member's node.
 	Describe(context.Context, *consensuspb.DescribeRequest) (*consensuspb.Description, error)
 	mustEmbedUnimplementedPeerServer()
 }
@@ -277,9 +260,6 @@ func (UnimplementedPeerServer) Forward(context.Context, *ForwardRequest) (*conse
 }
 func (UnimplementedPeerServer) ReadIndex(context.Context, *consensuspb.ReadIndexRequest) (*consensuspb.ReadIndexResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadIndex not implemented")
-}
-func (UnimplementedPeerServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
 }
 func (UnimplementedPeerServer) Change(context.Context, *consensuspb.ChangeRequest) (*PeerChangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
@@ -349,24 +329,6 @@ func _Peer_ReadIndex_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServer).ReadIndex(ctx, req.(*consensuspb.ReadIndexRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Confirm_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ConfirmRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Confirm(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Confirm_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Confirm(ctx, req.(*ConfirmRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -475,10 +437,6 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadIndex",
 			Handler:    _Peer_ReadIndex_Handler,
-		},
-		{
-			MethodName: "Confirm",
-			Handler:    _Peer_Confirm_Handler,
 		},
 		{
 			MethodName: "Change",

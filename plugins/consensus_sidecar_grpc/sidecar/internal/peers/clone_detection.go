@@ -27,7 +27,7 @@ const (
 // Process is one run of a peer's sidecar.
 type Process struct {
 	NodeID string
-	// ID differs between any two processes. Releases before 0.1.5 send none, so it is "" for them.
+	// ID differs between any two processes. It is "" for a process that has sent no introduction.
 	ID string
 	// HostPort is the address at which the process was reached, or "". An address that it only advertises proves nothing.
 	HostPort string

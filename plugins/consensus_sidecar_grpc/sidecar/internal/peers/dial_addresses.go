@@ -85,7 +85,7 @@ func (m *Mux) RestoreMeetings(meetings map[string]*peerpb.Meeting) {
 }
 
 // CheckOwnAddress stops this node from dialling peers if it advertises a new address that is not its listed one.
-// Peers of release 0.1.6, and those that have never reached the member, would trust that address.
+// Peers that have never reached the member would trust that address.
 func (m *Mux) CheckOwnAddress(stored Address) {
 	listed, advertised := m.listedAddress(stored), m.config.Advertise
 	meeting := m.Meetings()[stored.NodeID]

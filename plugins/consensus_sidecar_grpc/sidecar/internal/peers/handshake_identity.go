@@ -53,7 +53,7 @@ func (i *introducer) introduce(advertise string, mark *peerpb.Mark) (*peerpb.Int
 	return &peerpb.Introduction{Process: i.process, Address: advertise, LastIndex: last, Mark: mark}, err
 }
 
-// shouldCheck reports whether a peer's introduction is to be checked. Releases before 0.1.5 send none.
+// shouldCheck reports whether a peer's introduction is to be checked. A process without a log sends none.
 func (i *introducer) shouldCheck(kind peerpb.Kind, theirs *peerpb.Introduction) bool {
 	return i.rollback != nil && theirs != nil && kind != peerpb.Kind_KIND_ASK
 }

@@ -588,7 +588,7 @@ func (t *Transport) checkAppend(request *raft.AppendEntriesRequest) error {
 			}
 		}
 	}
-	// Leaders of earlier releases may send a commit index beyond the entries that the message covers.
+	// A commit index beyond the entries that the message covers could commit entries that the leader does not have.
 	clampCommitIndex(request)
 	// The request may refer to entries that this member has already compacted away.
 	t.Rebase(request)

@@ -96,7 +96,7 @@ func (f *File) Update(change func(*Data)) error {
 	return nil
 }
 
-// checksumField is the last field, and covers the text before it. Releases up to 0.1.4 ignore and drop it.
+// checksumField is the last field, and covers the text before it. An old file lacks it.
 const checksumField = `,"checksum":`
 
 // withChecksum closes a JSON object that lacks its last brace.

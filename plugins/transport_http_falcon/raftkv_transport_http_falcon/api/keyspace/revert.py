@@ -98,7 +98,7 @@ class RevertResource(Resource):
         if changed_key is not None and not await _was_applied_before(req, idempotency_key, timeout_s):
             raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
 
-        command = await revert_command(req.store, part, idempotency_key)
+        command = await revert_command(part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _outcome_lost_error()

@@ -121,7 +121,7 @@ HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
     "Raftkv-Left": (float, "with `left`: the seconds until the key's lease expires, unless it is renewed"),
     "Raftkv-Writer": (str, "the user that wrote the key last"),
     "Raftkv-Deleted": (Number, "how many keys were removed"),
-    "Raftkv-Format": (int, "the store's disk format; missing if the node runs 0.1.3, which gives format 5"),
+    "Raftkv-Format": (int, "the store's disk format"),
     "Raftkv-Replayed": (bool, "true if this is the response to an earlier request with the same idempotency key"),
     "Raftkv-Cluster-Id": (str, "the cluster that the node joined"),
 }
