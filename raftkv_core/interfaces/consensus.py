@@ -305,6 +305,15 @@ class MemoryNotes:
         self.data = data
 
 
+def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
+    """Return a default `ConsensusContext.propose` that rejects every command, for an engine that is only inspected."""
+
+    async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
+        raise Unavailable("cannot propose: this ConsensusContext was created without `propose`")
+
+    return refuse
+
+
 @dataclass(frozen=True)
 class ConsensusContext:
     """The dependencies that the node injects into a consensus engine: identity, log, clock, network and so on."""
@@ -327,7 +336,7 @@ class ConsensusContext:
     """Start a named task. An exception in it stops the node. The task is cancelled at stop."""
     logger: Any
     """A structlog logger."""
-    propose: Callable[[bytes, float], Awaitable[Outcome]]
+    propose: Callable[[bytes, float], Awaitable[Outcome]] = field(default_factory=_no_clients)
     """Propose a client's encoded command, with a timeout in seconds, like `Store.propose` of a transport. For engines
     that accept clients themselves."""
     secret: bytes = field(default=b"", repr=False)

@@ -33,7 +33,9 @@ def describe(name: str, thing: Any) -> str:
         is_written = is_ours(thing.__init__) or hasattr(thing, "_fields") or hasattr(thing, "__struct_fields__")
     else:
         is_written = inspect.isroutine(thing) and callable(thing) and is_ours(thing)
-    if not is_written or getattr(thing, "_is_protocol", False):
+    # Only pytest passes the arguments of a fixture.
+    is_fixture = getattr(thing, "__module__", "") == "raftkv_testing.fixtures"
+    if not is_written or is_fixture or getattr(thing, "_is_protocol", False):
         return name
     parameters = [
         each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else _AnyDefault())

@@ -295,7 +295,7 @@ def test_expired_token_is_rejected_even_before_it_is_removed_from_the_store(team
     watch = teams.client("ending").responses("Watch/Watch", create_request=MINE)
     assert next(watch).created
     later = time.time() + 7_200
-    for module in ("callers", "user_cache"):
+    for module in ("caller_permissions", "user_cache"):
         monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: later)
     row = Row("KV/Range", READER, {"key": b"app/a"})
     assert [refusal(teams.client(each), row) for each in ("ending", "reader")] == [CALLERS["removed token"][1], None]

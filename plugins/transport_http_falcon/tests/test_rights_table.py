@@ -117,7 +117,7 @@ def test_expired_token_is_refused(fresh: Teams, monkeypatch: pytest.MonkeyPatch)
     former = fresh.served.add_name("former", admin=True, ttl_s=3_600)
     assert fresh.served.get("/v1/members", **former).status == 200
     later = time.time() + 7_200
-    for module in ("callers", "user_cache"):
+    for module in ("caller_permissions", "user_cache"):
         monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: later)
     for name, row in rows(*GUARDED):
         assert_refused(fresh.ask(name, row, former), 401, about=name)

@@ -34,8 +34,11 @@ SLOW = {"asyncio", "concurrent", "email", "http", "logging", "ssl", "xml"}
 OURS = {"raftkv_client", "raftkv_core", "raftkv_server", "raftkv_transport_http_falcon"}
 NEEDED = {
     "raftkv_core._util.plugin_output",
-    *(f"raftkv_core{name}" for name in ("", "._moved", "._util", "._util.suggest", "._version", ".errors")),
-    *(f"raftkv_server{name}" for name in ("", ".cli", ".cli.errors", ".cli.lazy", ".cli.root")),
+    *(f"raftkv_core{name}" for name in ("", "._util", "._util.suggest", "._version", ".errors")),
+    *(
+        f"raftkv_server{name}"
+        for name in ("", "._util", "._util.client_release", ".cli", ".cli.errors", ".cli.lazy", ".cli.root")
+    ),
 }
 TYPER = {"typer", "click", "typing_extensions", "annotated_doc", "shellingham", "colorama"}
 

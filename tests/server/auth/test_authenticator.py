@@ -189,7 +189,7 @@ def date(monkeypatch):
     """The listener's time of day, which a test may set."""
     now = [time.time()]
     monkeypatch.setattr(user_cache, "CHECK_INTERVAL_S", 0.01)
-    for module in ("callers", "user_cache"):
+    for module in ("caller_permissions", "user_cache"):
         monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: now[0])
     return now
 

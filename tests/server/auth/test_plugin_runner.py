@@ -55,7 +55,7 @@ async def test_watch_is_cancelled_when_its_credential_expires(teams, monkeypatch
         now = time.time() + (3_601 if why == "expired" else user_cache.SIGN_IN_KEEP_S + 1)
         if why == "withdrawn":
             mine.table.clear()
-        for module in ("callers", "plugin_runner"):
+        for module in ("caller_permissions", "plugin_runner"):
             monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: now)
         with pytest.raises(Unauthorized, match="expired" if why == "expired" else "unknown token"):
             await watching

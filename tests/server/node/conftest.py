@@ -27,6 +27,7 @@ from tests.support.waiting import until
 
 TIMEOUT_S = 110.0
 HISTORY = b"h" * 16
+GENESIS = commands.genesis(b"c" * 16, HISTORY, dict(DEFAULTS))
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -79,7 +80,11 @@ class Tape:
 
     def genesis(self) -> Entry:
         """Return the entry that begins a cluster, and gives its store the format in which nodes write."""
-        return self.entry(commands.genesis(b"c" * 16, HISTORY, dict(DEFAULTS)), commands.format_10())
+        return self.entry(GENESIS, commands.format_10())
+
+    def old_genesis(self) -> Entry:
+        """Return the first entry of an old log, which leaves the store at format 2."""
+        return self.entry(GENESIS)
 
     def put(self, key: bytes = b"key", value: bytes = b"value") -> Entry:
         return self.entry(commands.put(key, value))

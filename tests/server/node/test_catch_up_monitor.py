@@ -112,7 +112,7 @@ def test_leader_reports_why_a_new_member_gets_no_snapshot(run: Run, role: str) -
     ("said", "store_format", "is_added"),
     [
         ({"version": "0.1.3"}, 6, False),
-        ({"version": "0.1.3"}, 5, True),
+        ({"version": "0.1.4", "format_max": 6}, 10, False),
         ({"version": "0.1.4", "format_max": 6}, 6, True),
         ({}, 6, True),
     ],
