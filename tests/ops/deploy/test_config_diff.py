@@ -13,7 +13,6 @@ from raftkv_ops.deploy.manual_edits import adopt_edits
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster_directory import Cluster, Files
-from raftkv_ops.init.machine_files import Machines
 from raftkv_ops.init.staged_files import Draft
 from raftkv_ops.init.toml_editing import edit, parse
 from tests.ops.init.folders import contents, init
@@ -55,24 +54,15 @@ def test_unsafe_rolling_config_change_is_refused_with_the_procedure_to_use(folde
         check_peers("node1", new, between)
 
 
-@pytest.mark.parametrize("is_recorded", [False, True])
-def test_config_edited_on_the_host_is_merged_unless_it_conflicts_with_local_edits(
-    folder: Path, *, is_recorded: bool
-) -> None:
-    """Without a record, nobody knows on which side a file was changed."""
+def test_config_edited_on_the_host_is_merged_unless_it_conflicts_with_local_edits(folder: Path) -> None:
+    """A host without a record is refused, because it is unknown on which side a file was changed."""
     cluster, deployed = Cluster.read(folder), contents(folder / "node1")
 
-    def adopted(there: Files, here: Files) -> Draft:
-        host, draft = (
-            Host("node1", "kv1", "", Ssh("kv1", ""), "1"),
-            Draft(cluster, {f"node1/{n}": here[n] for n in here}),
-        )
-        host.files, host.options, host.recorded = (
-            there,
-            parse(there["raftkv.toml"], ""),
-            deployed if is_recorded else {},
-        )
-        adopt_edits(draft, host, Machines(cluster).generated("node1"))
+    def adopted(there: Files, here: Files, recorded: Files = deployed) -> Draft:
+        host = Host("node1", "kv1", "", Ssh("kv1", ""), "1")
+        host.files, host.options, host.recorded = there, parse(there["raftkv.toml"], ""), recorded
+        draft = Draft(cluster, {f"node1/{name}": here[name] for name in here})
+        adopt_edits(draft, host)
         return draft
 
     merged = adopted(having(deployed, "log.stall_s = 1"), having(deployed, "log.sync = true"))
@@ -81,6 +71,7 @@ def test_config_edited_on_the_host_is_merged_unless_it_conflicts_with_local_edit
         adopted(having(deployed, "log.stall_s = 1"), having(deployed, "log.stall_s = 2"))
     there = deployed | {"admin.token": b"there"}
     with pytest.raises(ConfigError, match="Copy the right one"):
-        adopted(there, {"admin.token": b"here"} if is_recorded else {})
-    if is_recorded:
-        assert adopted(there, {}).get("node1/admin.token") == b"there"
+        adopted(there, {"admin.token": b"here"})
+    assert adopted(there, {}).get("node1/admin.token") == b"there"
+    with pytest.raises(ConfigError, match=r"no record .* with release 0\.1\.12"):
+        adopted(there, {}, recorded={})

@@ -207,15 +207,6 @@ def test_restore_configures_a_new_cluster_and_refuses_a_directory_with_data(
         laid_out(tmp_path, replicated, restored=True)
 
 
-def test_join_address_is_updated_when_the_http_port_changes(tmp_path: Path, replicated: Registry) -> None:
-    """An earlier release restored a backup like this: into the first node alone, which the others joined."""
-    for node in laid_out(tmp_path, replicated, http_port=9080)[1:]:
-        text = node.config_file.read_text()
-        node.config_file.write_text(text.replace("[node]\n", '[node]\njoin_addr = "127.0.0.1:7000"\n', 1))
-    moved = laid_out(tmp_path, replicated, http_port=9180)
-    assert [node.config.node.join_addr for node in moved] == ["", "127.0.0.1:7100", "127.0.0.1:7100"]
-
-
 def test_relative_paths_resolve_against_the_nodes_folder(
     tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,9 +10,11 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands
 from raftkv_core.commands import Op, Operator, Permission, Target
+from raftkv_core.commands.opcodes import format_of
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from tests.server.fsm.harness import genesis
 from tests.server.fsm.model import Lease, Model
+from tests.support.old_formats import raise_format
 
 
 def examples(quick: int) -> settings:
@@ -463,7 +465,7 @@ class Sender:
             revision = max(0, model.revision - rest[1])
             return Command(commands.time(max(0, revision - rest[0]), revision, rest[2]))
         if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9, Op.FORMAT_10):
-            return Command(getattr(commands, op.name.lower())())
+            return Command(raise_format(format_of(op)))
         if op == Op.GENESIS:
             return Command(genesis())
         if op == Op.SEAL:

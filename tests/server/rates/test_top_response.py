@@ -10,9 +10,7 @@ def test_top_sums_usage_across_members_and_lists_members_that_reported_none():
     """Leases are replicated, so they count once. A member of 0.1.3 sends a status without the use."""
     usage = msgspec.to_builtins([Use("red", "", {"red/": [10, 500, 5]}, refusals=5, watches=2, leases=7)])
     members = [{"node_id": f"node{number}"} for number in range(1, 5)]
-    top = top_of(
-        {"node1": {"usage": usage, "members": members}, "node2": {"usage": usage}, "node3": {"term": 1}}, None
-    )
+    top = top_of({"node1": {"usage": usage, "members": members}, "node2": {"usage": usage}, "node3": {}}, None)
     rates = {"writes": 4, "write_bytes": 200, "reads": 2}
     assert top["callers"] == [
         {
@@ -28,6 +26,6 @@ def test_top_sums_usage_across_members_and_lists_members_that_reported_none():
     ]
     assert top["prefixes"] == [{"prefix": "red/", **rates}]
     assert [(each["node_id"], each["reason"]) for each in top["missing"]] == [
-        ("node3", "it runs a release before 0.1.4"),
+        ("node3", "it did not answer"),
         ("node4", "it did not answer"),
     ]
