@@ -306,7 +306,7 @@ class MemoryNotes:
 
 
 def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
-    """Return a default `ConsensusContext.propose` that rejects every command, for an engine that is only inspected."""
+    """Return a default `ConsensusContext.propose` that rejects every command, for inspecting an engine."""
 
     async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
         raise Unavailable("cannot propose: this ConsensusContext was created without `propose`")

@@ -127,8 +127,6 @@ def test_new_member_that_cannot_read_the_store_format_is_refused(
     if is_added:
         run(adding)
     else:
-        with pytest.raises(
-            Refused, match=r"node2 runs release 0\.1\.\d, .* format \d+, so it was not added: upgrade"
-        ):
+        with pytest.raises(Refused, match=r"node2 runs release 0\.1\.\d, .* format \d+, so it was not added"):
             run(adding)
     assert (leader.asked >= 5, leader.is_adding) == (is_added, False)

@@ -7,7 +7,7 @@ from raftkv_server.rates.top_response import top_of
 
 
 def test_top_sums_usage_across_members_and_lists_members_that_reported_none():
-    """Leases are replicated, so they count once. A member of 0.1.3 sends a status without the use."""
+    """Leases are replicated, so they count once."""
     usage = msgspec.to_builtins([Use("red", "", {"red/": [10, 500, 5]}, refusals=5, watches=2, leases=7)])
     members = [{"node_id": f"node{number}"} for number in range(1, 5)]
     top = top_of({"node1": {"usage": usage, "members": members}, "node2": {"usage": usage}, "node3": {}}, None)
