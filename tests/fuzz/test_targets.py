@@ -30,7 +30,7 @@ PARSERS = [
     ("etcd", "raftkv_transport_etcd.connections.http1.Http1._parse"),
     ("etcd", "raftkv_transport_etcd.connections.http2.Http2._on_continuation_frame"),
     ("etcd_snapshot", "raftkv_transport_etcd.migration.bolt.Bolt._descend"),
-    ("etcd_snapshot", "raftkv_transport_etcd.migration.users._covering_patterns"),
+    ("etcd_snapshot", "raftkv_transport_etcd.migration.users._plan_permissions"),
     ("gateway", "raftkv_transport_etcd.calls.gateway.Gateway.requests"),
     ("gateway", "raftkv_transport_etcd.calls.grpc._decode_message"),
     ("http", "raftkv_transport_http_falcon.api.keyspace.bulk_import._parse_line"),

@@ -45,7 +45,7 @@ def _url(node: Deployment) -> str:
 
 def _connect(
     nodes: Mapping[str, Deployment], node: Node, timeout: float, _rivals: object
-) -> blocking_pool.Connection:
+) -> blocking_pool.BlockingConnection:
     """Connect to a node, in its network namespace if it has one. Raises NotSent."""
     reached = [each for each in nodes.values() if each.port == node.port]
     if not reached:
@@ -60,4 +60,4 @@ def _connect(
             raise
     except OSError as error:
         raise NotSent(str(error)) from error
-    return blocking_pool.Connection(sock)
+    return blocking_pool.BlockingConnection(sock)

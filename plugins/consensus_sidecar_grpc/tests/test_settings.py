@@ -111,7 +111,7 @@ def test_every_setting_reaches_the_sidecar(context: ConsensusContext, files: dic
     table = PAGE.read_text("utf-8").partition("### The configuration line")[2].partition("\n### ")[0]
     rows = re.findall(r"^\| (`.*?`) \|", table, re.MULTILINE)
     listed = {name for row in rows for name in re.findall("`(.*?)`", row)}
-    assert set(sent) == listed - {"leader_lease_timeout_ms", "max_append_entries"}, "these are sent only if set"
+    assert set(sent) == listed
     assert (base64.b64decode(sent["secret"]), sent["insecure"]) == (SECRET, True)
     assert sent["tls"] == {name: files[f"tls_{name}_file"] for name in ("certificate", "key", "authority")}
     assert (sent["node_id"], sent["bind"], sent["session"]) == ("node1", context.bind, "5" * 32)

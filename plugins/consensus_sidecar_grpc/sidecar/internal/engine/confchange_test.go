@@ -493,7 +493,12 @@ func TestFullDiskKeepsTheEntriesThatAMemberNeeds(t *testing.T) {
 		}
 		return index
 	}
-	waitFor(t, "a trim of all but the newest entry", func() bool { return trimIndex() >= shared-1 })
+	// The leader keeps nothing for a member whose log it has never seen.
+	agree(t, c.members, "all have it")
+	waitFor(t, "a trim of all but the newest entry", func() bool {
+		leader.engine.ProbeAll()
+		return trimIndex() >= shared-1
+	})
 
 	c.others(leader)[0].stop()
 	missed := leader.mustSubmit("missed", "newest")[0].GetIndex()
