@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from raftkv_client.connections.address_failover import MoveBudget, Route, Routes
 from raftkv_client.connections.credential import Credential
 from raftkv_client.connections.hedging import OpenConnection, Overdue, Repeat, RepeatBudget
-from raftkv_client.connections.http_codec import NotSent, Response
+from raftkv_client.connections.http_codec import NotSent, Request, Response
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
@@ -128,6 +128,8 @@ class Nodes:
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         if self._token_file:
             self._token = _to_header_value(_read_token_file(self._token_file))
+            # After a change of directory, a relative path could name another token's file.
+            self._token_file = os.path.abspath(self._token_file)  # noqa: PTH100 - pathlib is slow to import
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
         self.all = [self._parse_node(mask_passwords(url).strip().rstrip("/")) for url in url_list if url.strip()]
@@ -156,7 +158,8 @@ class Nodes:
 
         self.credential = Credential(self._token or "")
         """The access token for new calls."""
-        self.previous_credential: Credential | None = None
+        self.held_leases: dict[str, Credential | None] = {}
+        """The access token that took each of the client's leases and locks, by lease id."""
         self.has_token = bool(self._token)
         # A pipe can be read only once, and reading it again could block.
         is_replaceable = self._token_file and os.path.isfile(self._token_file)  # noqa: PTH113 - pathlib is slow to import
@@ -228,6 +231,14 @@ class Nodes:
         credential.head = self.credential.head
         return credential.head != refused_head
 
+    def find_lease_owner(self, request: Request) -> Credential | None:
+        """Return the earlier access token with which this client took a lease that the request uses, if any."""
+        encoded = request.encode("")
+        for lease, credential in self.held_leases.copy().items():
+            if credential is not self.credential and lease.encode() in encoded:
+                return credential
+        return None
+
     def _reload_token(self) -> bool:
         """Read the token file, if there is one, and return whether its token has changed."""
         earlier_token = self._token
@@ -241,7 +252,6 @@ class Nodes:
         """Use this bearer token for new calls, until a node rejects it or the token file changes."""
         credential = Credential(token)
         if credential.head != self.credential.head:
-            self.previous_credential = self.credential
             self.credential = credential
 
     def refuse_epoch(self, epoch: str) -> None:

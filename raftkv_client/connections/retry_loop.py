@@ -476,13 +476,12 @@ class _RetryState:
         if self.error.code == "unauthorized":
             return self._nodes.replace_refused_token(self._credential, self._authorization)
 
-        previous = self._nodes.previous_credential
         is_another_users_lease = isinstance(self.error, Forbidden) and self.error.right == "lease"
-        if is_another_users_lease and previous and previous is not self._credential:
-            # The program may have taken this lease before its token file changed.
-            self._credential = previous
-            return True
-        return False
+        owner = self._nodes.find_lease_owner(self._call.request) if is_another_users_lease else None
+        if owner is None or owner is self._credential:
+            return False
+        self._credential = owner
+        return True
 
     def _note_failure(self, *, has_response: bool) -> None:
         """Record what a failed attempt means for later attempts, and whether it may have changed the store."""

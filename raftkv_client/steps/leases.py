@@ -158,6 +158,7 @@ class Hold:
         releases it.
         """
         self.lease = document(answer)["lease"]
+        self.operations.nodes.held_leases[self.lease] = self.credential
 
     def end(self) -> None:
         """Mark the lease as no longer held, without sending a request. Idempotent."""
@@ -167,6 +168,7 @@ class Hold:
             self._unreleased_lease = self.lease
             self._unreleased_until = self.until
 
+        self.operations.nodes.held_leases.pop(self.lease, None)
         self.lease = ""
         self.until = -math.inf
         self.is_taken = False
@@ -512,6 +514,7 @@ class Claim(Hold):
     def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
         self.lease = won["lease"]
+        self.operations.nodes.held_leases[self.lease] = self.credential
         self.token = won.get("token", 0)
         self._pending_idempotency_key = ""
 

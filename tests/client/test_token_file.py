@@ -20,6 +20,7 @@ from raftkv_client.connections.retry_loop import Call, Exchange, attempts
 from raftkv_client.steps.keepalive import Renewer, Renewers
 from raftkv_client.steps.leases import Hold, LostFlag, clock, renew
 from raftkv_client.steps.operations import Operations
+from raftkv_client.transactions import put
 from tests.client.answers import answer
 from tests.client.cli.admin_cluster import Cluster
 
@@ -99,6 +100,18 @@ def test_named_pipe_is_read_only_once(tmp_path: Path) -> None:
     assert token_of_new_call(Nodes("http://a:1", None, str(pipe), None), 5.0) == "piped"
 
 
+def test_relative_path_names_the_same_file_after_a_change_of_directory(
+    token_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new directory has a token file of the same name."""
+    monkeypatch.chdir(token_file.parent)
+    nodes = Nodes("http://a:1", None, token_file.name, None)
+    Path("other").mkdir()
+    monkeypatch.chdir("other")
+    Path(token_file.name).write_text("other")
+    assert token_of_new_call(nodes, 5.0) == "old"
+
+
 @pytest.fixture
 def db(serve: Any, tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client of the user `old`. Like the user `new`, it belongs to the team `shop`."""
@@ -130,7 +143,7 @@ def test_held_lease_and_lock_keep_their_user(db: Client, token_file: Path) -> No
     assert not db.lock("shop/lock").locked()
 
 
-def test_only_a_foreign_lease_makes_a_call_fall_back_on_the_old_token(db: Client, token_file: Path) -> None:
+def test_only_a_held_lease_makes_a_call_fall_back_on_the_old_token(db: Client, token_file: Path) -> None:
     """The old user's permissions on keys are gone, and a third user's lease stays forbidden."""
     url = str(db._operations.nodes)
     with Client(url, token="boss") as boss, boss.lease(600) as foreign_lease, db.lease(600) as own_lease:
@@ -139,6 +152,30 @@ def test_only_a_foreign_lease_makes_a_call_fall_back_on_the_old_token(db: Client
         for key, lease in (("shop/a", foreign_lease), ("old/a", None), ("old/a", own_lease)):
             with pytest.raises(Forbidden):
                 db.put(key, "1", lease=lease)
+
+
+def test_former_admin_cannot_use_another_users_lease(db: Client, token_file: Path) -> None:
+    """The admin's token stays in use only for the lease that the client took with it."""
+    moved_file = token_file.with_name("moved.token")
+    moved_file.write_text("boss")
+    with Client(str(db._operations.nodes), token_file=str(moved_file)) as moved, moved.lease(600):
+        shutil.copy(token_file.with_name("new"), moved_file)
+        with db.lease(600) as foreign_lease:
+            with pytest.raises(Forbidden):
+                moved.put("shop/a", "1", lease=foreign_lease)
+            with pytest.raises(Forbidden):
+                moved.keep_alive(foreign_lease)
+
+
+def test_held_lease_stays_usable_after_several_replacements(db: Client, token_file: Path) -> None:
+    """The client forgets the lease's token once it has released the lease."""
+    with db.lease(600) as lease:
+        for user in ("boss", "new"):
+            shutil.copy(token_file.with_name(user), token_file)
+            db.put("shop/a", "1")
+        assert db.txn(then=[put("shop/b", "1", lease=lease)])
+        assert db.get("shop/b").writer == "old"
+    assert not db._operations.nodes.held_leases
 
 
 def test_leases_of_two_tokens_are_renewed_apart(nodes: Nodes, token_file: Path) -> None:
