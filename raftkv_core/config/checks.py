@@ -462,9 +462,12 @@ class _ListenerTable(NamedTuple):
     settings: Mapping[str, Any]
     listeners: Sequence[Listener]
 
-    @property
-    def asks_for_credential(self) -> bool:
-        return any(listener.asks_for_credential for listener in self.listeners)
+    def is_bypassed_by(self, other: _ListenerTable) -> bool:
+        """Return whether an open listener of `other` would offer something that needs a credential here."""
+        # An engine's ports only write keys, whereas a transport may also manage users and make backups.
+        may_manage = other.name.startswith("transport.")
+        comparable = [listener for listener in self.listeners if may_manage or listener.name != "management"]
+        return other is not self and any(listener.asks_for_credential for listener in comparable)
 
     def option_of(self, listener: Listener, option: str) -> str:
         """Return the listener's own option, such as `management_insecure`, or else the general one, or else ""."""
@@ -489,7 +492,7 @@ def _describe_open_listeners(tables: Sequence[_ListenerTable], where: Where, dir
     A listener needs a credential if other machines can reach it, or if it would bypass another table's credential.
     """
     for table in tables:
-        bypassed = next((other for other in tables if other is not table and other.asks_for_credential), None)
+        bypassed = next((other for other in tables if other.is_bypassed_by(table)), None)
         for listener in table.listeners:
             if listener.asks_for_credential or listener.insecure:
                 continue

@@ -249,6 +249,7 @@ TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
         (ETCD_CERTIFICATES, ["transport.http", "transport.http"]),
         ({"transport.http.join_token_file": "tokens", "transport.use": ["http"]}, []),
         ({"transport.http.join_token_file": "tokens"}, ["transport.etcd"]),
+        (TCP | {"transport.http.join_token_file": "tokens", "transport.use": ["http"]}, []),
         (ETCD_TOKEN | {"transport.http.join_token_file": "tokens"}, ["transport.http"]),
         (HTTP_TOKEN | TCP, ["transport.etcd", "consensus.sidecar", "consensus.sidecar"]),
         (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
