@@ -67,6 +67,9 @@ class AsyncView(BaseView[V]):
             # The first start runs no callbacks. Only a restart has changes to announce.
             if self._task is None:
                 self._notified_state = self._follower.state
+        elif self._needs_task:
+            # The view was left open in an earlier event loop. Once it has a task, no read would catch up.
+            self._refresh_for_read()
 
         self._start_task()
         return self

@@ -373,6 +373,18 @@ def test_async_view_is_current_in_each_short_event_loop(db: Client, served: Any,
     assert announced == set("abc")
 
 
+def test_async_view_is_current_if_each_job_begins_it_again(db: Client, served: Any, run_loop: Any) -> None:
+    """No job closes the view."""
+    flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/")
+
+    async def job() -> list[str]:
+        return sorted(await flags.begin())
+
+    assert run_loop(job()) == []
+    db.put("f/a", "1")
+    assert run_loop(job()) == ["a"]
+
+
 def test_async_view_catches_up_outside_an_event_loop(db: Client, served: Any) -> None:
     """The changes of several reads are announced together once a loop runs again."""
     flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/", interval=0.001)
