@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raftkv_core.errors import ConfigError
 
-__all__ = ["read_text", "read_tokens"]
+__all__ = ["decode_text", "read_text", "read_tokens"]
 
 
 def read_text(path: Path) -> str:
@@ -22,17 +22,21 @@ def read_text(path: Path) -> str:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+    return decode_text(data, path)
 
+
+def decode_text(data: bytes, name: object) -> str:
+    r"""Return the text of the file `name`, with `\n` as line end. Raises ConfigError if `data` is not UTF-8."""
     data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"line {line} of {path} is not UTF-8 text; save the file as UTF-8") from None
+        raise ConfigError(f"line {line} of {name} is not UTF-8 text; save the file as UTF-8") from None
 
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise ConfigError(f"line {line} of {path} has a NUL character; save the file as UTF-8 text")
+        raise ConfigError(f"line {line} of {name} has a NUL character; save the file as UTF-8 text")
     return text
 
 

@@ -12,6 +12,7 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from raftkv_core._util.masking import MASK, is_secret, mask_secrets
+from raftkv_core._util.text_files import decode_text
 from raftkv_core.errors import ConfigError
 
 __all__ = [
@@ -43,10 +44,10 @@ PLUGIN_FILES: Final = ("plugins", "files")
 
 
 def parse(content: bytes, name: object) -> Options:
-    """Parse TOML into flat options. Raises ConfigError with a message that starts with `name`."""
+    """Parse TOML into flat options. Raises ConfigError with a message that has the file's `name`."""
     try:
-        return dict(_flatten(msgspec.toml.decode(content.decode("utf-8-sig")), ()))
-    except (msgspec.DecodeError, UnicodeError) as error:
+        return dict(_flatten(msgspec.toml.decode(decode_text(content, name)), ()))
+    except msgspec.DecodeError as error:
         raise ConfigError(f"{name} is not valid TOML: {error}") from None
 
 

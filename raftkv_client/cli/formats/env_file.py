@@ -17,7 +17,7 @@ __all__ = ["find_unquoted_backslash", "read", "warn_of_readers", "write"]
 
 _GAP: Final = re.compile(r"\s*")
 """Matches the whitespace before an assignment. python-dotenv would count the assignment's line from its start."""
-_UP_TO_QUOTE: Final = re.compile(r"""(?P<name>'[^']+'[^\S\n]*|[^=#\n]*)=[^\S\n]*(?P<quote>['"])""")
+_UP_TO_QUOTE: Final = re.compile(r"""(?:export[^\S\n]+)?(?P<name>'[^']+'[^\S\n]*|[^=#\n]*)=[^\S\n]*(?P<quote>['"])""")
 """Matches an assignment up to the quote that opens its value."""
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
 

@@ -388,7 +388,7 @@ def test_file_that_does_not_decode_is_refused(data: bytes, encoding: str, cause:
     [
         ("a.json", lambda: json.dumps({"x" * 150_000: dict.fromkeys(range(1_000))}), "key 'xx.* more than 4096"),
         (".env", lambda: f'B=1\nA="{"x" * 2_000_000}"', "line 2: the value of 'A' has more than"),
-        (".env", lambda: f"A='{'x' * 2_000_000}", "line 1: the value of 'A' has more than"),
+        (".env", lambda: f"export A='{'x' * 2_000_000}", "line 1: the value of 'A' has more than"),
         ("a.properties", lambda: f'A="{"x" * 2_000_000}"', "keeps the quotes"),
     ],
     ids=["long name", "long value", "open quote", "properties"],
