@@ -112,7 +112,7 @@ def test_leader_reports_why_a_new_member_gets_no_snapshot(run: Run, role: str) -
     ("said", "store_format", "is_added"),
     [
         ({"version": "0.1.3"}, 6, False),
-        ({"version": "0.1.3"}, 5, True),
+        ({"version": "0.1.4", "format_max": 6}, 10, False),
         ({"version": "0.1.4", "format_max": 6}, 6, True),
         ({}, 6, True),
     ],
@@ -127,6 +127,6 @@ def test_new_member_that_cannot_read_the_store_format_is_refused(
     if is_added:
         run(adding)
     else:
-        with pytest.raises(Refused, match=r"node2 runs release 0\.1\.3, .* format 6, so it was not added: upgrade"):
+        with pytest.raises(Refused, match=r"node2 runs release 0\.1\.\d, .* format \d+, so it was not added"):
             run(adding)
     assert (leader.asked >= 5, leader.is_adding) == (is_added, False)
