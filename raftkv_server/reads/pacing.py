@@ -25,6 +25,7 @@ _ELEMENT_BYTES: Final = 50
 """Encoding an element of a list or tuple takes about as long as this many bytes of a value."""
 _SEQUENCES: Final = (tuple, list)
 _RECORD_BYTES: Final = _ELEMENT_BYTES * len(Record._fields)
+_ROW_BYTES: Final = 2 * _ELEMENT_BYTES + _RECORD_BYTES
 
 ResultT = TypeVar("ResultT")
 
@@ -55,8 +56,11 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
     to_visit = [data]
     # The loop also visits the nested elements that it appends to the list.
     for each in to_visit:
-        # A failing `isinstance` is slow, and this runs three times for each row of a list.
-        if type(each) is bytes:
+        # A failing `isinstance` is slow, and this runs for each row of a list.
+        if type(each) is tuple and len(each) == 2 and type(each[1]) is Record and type(each[0]) is bytes:
+            key, record = each
+            bytes_left -= _ROW_BYTES + len(key) + len(record.value)
+        elif type(each) is bytes:
             bytes_left -= len(each)
         elif type(each) is Record:
             # A record is a tuple too, but this is quicker than visiting each field.

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.robustness.engines import EACH_LOG
 from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
@@ -28,6 +29,7 @@ def running(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReq
 
 
 on_lmdb = pytest.mark.parametrize("running", [("lmdb", "solo")], ids="-".join, indirect=True)
+on_each_log = pytest.mark.parametrize("running", [("lmdb", each) for each in EACH_LOG], ids="-".join, indirect=True)
 
 
 @pytest.fixture
@@ -121,7 +123,7 @@ def test_killed_node_process_is_restarted_while_workers_keep_responding(node: De
     assert node.output().count("restarting it") - said_before == 3
 
 
-@on_lmdb
+@on_each_log
 @pytest.mark.timeout(600)
 def test_repeated_node_kills_lose_no_acknowledged_write(node: Deployment) -> None:
     """Each kill comes in the middle of writes."""
@@ -150,7 +152,7 @@ def test_dead_gunicorn_master_is_replaced_without_a_node_restart(node: Deploymen
     check(node, load)
 
 
-@on_lmdb
+@on_each_log
 def test_supervisor_death_stops_all_processes(node: Deployment) -> None:
     """No process is left; the next start has the same ports at once, and every acknowledged write."""
     whole(node)
@@ -164,7 +166,7 @@ def test_supervisor_death_stops_all_processes(node: Deployment) -> None:
     check(node, load)
 
 
-@on_lmdb
+@on_each_log
 def test_sigterm_under_load_stops_cleanly(node: Deployment) -> None:
     """SIGTERM under load: every request ends, no process is left, the status is 0."""
     with Load(node, "stop") as load:

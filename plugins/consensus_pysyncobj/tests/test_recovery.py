@@ -152,3 +152,19 @@ def test_recovery_of_a_diverged_node_needs_the_damage_to_be_accepted(tmp_path: P
         do_recover(config, [])
     do_recover(config, [], accept_damage=True)
     asyncio.run(check_node(config))
+
+
+@pytest.mark.parametrize(
+    ("storage", "store_file"), [("memory", "streams/state.stream"), ("lmdb", "storage/*/data.mdb")]
+)
+def test_recovery_names_the_ways_out_if_the_store_cannot_be_opened(
+    tmp_path: Path, storage: str, store_file: str
+) -> None:
+    """Accepting the damage cannot help then, so the error does not suggest it."""
+    config = make_config(tmp_path / "data", "pysyncobj", storage)
+    asyncio.run(fill(config))
+    [file] = (tmp_path / "data").glob(store_file)
+    file.write_bytes(b"\xff" * file.stat().st_size)
+
+    with pytest.raises(DataDirectoryError, match=r"cannot be recovered.*another surviving node.*backup.*salvage`$"):
+        do_recover(config, [], accept_damage=True)

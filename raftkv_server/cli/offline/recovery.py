@@ -15,11 +15,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities
-from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.errors import ConfigError, DataDirectoryError, StorageDamaged
 from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
@@ -35,6 +35,11 @@ from raftkv_server.node.storage.restore_clock_check import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["Survivor", "recover"]
+
+_WAYS_OUT: Final = (
+    "Keep this directory. Recover another surviving node, restore a backup, or export the readable keys with "
+    "`raftkv salvage`"
+)
 
 
 @dataclass(frozen=True)
@@ -111,15 +116,26 @@ def _refuse_damage(data: DataDirectory, damage: str) -> None:
     """Raise DataDirectoryError, with the ways out, if `damage` describes a fault in this node's data."""
     if damage:
         raise DataDirectoryError(
-            f"{data.path} cannot be recovered: {damage}. Keep this directory. Recover another surviving node, "
-            "restore a backup, or export the readable keys with `raftkv salvage`. To go on with this node's damaged "
-            "data anyway, pass --accept-damage"
+            f"{data.path} cannot be recovered: {damage}. {_WAYS_OUT}. To go on with this node's damaged data anyway, "
+            "pass --accept-damage; a corrupt store can neither be backed up nor copied to new members"
         )
 
 
 def _raise_if_failed(opened: OfflineParts) -> None:
     if opened.failure:
-        raise DataDirectoryError(f"this node cannot be recovered, and nothing was changed: {opened.failure}")
+        raise DataDirectoryError(
+            f"this node cannot be recovered, and nothing was changed: {opened.failure}. {_WAYS_OUT}"
+        )
+
+
+async def _open_node(env: NodeEnvironment) -> OfflineParts:
+    """Open the stopped node. Raises DataDirectoryError, with the ways out, if its store is too corrupt for that."""
+    try:
+        with progress("reading the data"):
+            await select_store(env)
+            return OfflineParts(env)
+    except StorageDamaged as error:
+        raise DataDirectoryError(f"{env.data.path} cannot be recovered: {error}. {_WAYS_OUT}") from error
 
 
 async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None], *, accept_damage: bool) -> Survivor:
@@ -127,10 +143,7 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None], 
 
     `confirm` first gets a summary of the node, and raises to refuse. Returns the summary of the resulting data.
     """
-    with progress("reading the data"):
-        await select_store(env)
-        node = OfflineParts(env)
-
+    node = await _open_node(env)
     has_applied_log = False
     try:
         log = await node.parts.surviving_log()
