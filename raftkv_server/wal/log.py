@@ -176,6 +176,10 @@ class DurableLog(Contents):
         if first is not None:
             self._writer.trim(first)
 
+    def discard_retired(self) -> None:
+        """Give the space of trimmed segments back to the file system. The log keeps a file for its next segment."""
+        self._writer.discard_retired()
+
     def reset(self, base: Position, history_id: bytes | None = None) -> None:
         """Discard all entries, and begin a new log after the position `base`.
 

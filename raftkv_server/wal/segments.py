@@ -168,6 +168,12 @@ class SegmentFiles:
         else:
             self.discard(segment)
 
+    def discard_retired(self) -> None:
+        """Remove the segments that are kept for reuse, except one if the next segment has no file yet."""
+        needed = 1 if self.next is None else 0
+        while len(self._retired) > needed:
+            self.discard(self._retired.pop())
+
     def close(self) -> None:
         for segment in (*self._retired, self.next):
             if segment is not None:

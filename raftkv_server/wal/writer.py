@@ -153,6 +153,11 @@ class Writer:
         self._trims_and_resets.append(partial(self._trim, first))
         self.wake()
 
+    def discard_retired(self) -> None:
+        """Queue the removal of the segments that are kept for reuse, including those of the trims queued so far."""
+        self._trims_and_resets.append(self._files.discard_retired)
+        self.wake()
+
     def reset(self, base: Position, state: Ballot, history_id: bytes | None) -> None:
         """Begin a new log, and drop all unwritten entries. Later entries go to the new log."""
         with self._lock:

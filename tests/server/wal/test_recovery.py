@@ -251,6 +251,21 @@ def test_open_removes_segments_of_an_unfinished_trim() -> None:
         assert sim.log.figures()["segments_retired"] <= 2
 
 
+def test_discarding_retired_segments_leaves_only_a_file_for_the_next_segment() -> None:
+    """The log frees the space of trimmed segments, keeps its entries, and needs no new space to continue."""
+    sim = filled_log(16)
+    sim.log.trim(13)
+    sim.log.discard_retired()
+    sim.executor.run()
+    assert len(sim.segment_paths()) == sim.log.figures()["segments"] + 1
+    assert sim.log.wanted_bytes == 0
+
+    entries = sim.all_entries()
+    sim.disk.power_loss(random.Random(0))
+    sim.open()
+    assert sim.all_entries() == entries
+
+
 def test_an_interrupted_reset_leaves_the_old_log_or_the_new_one() -> None:
     """Until the pointer is switched the old log is there in full."""
     seen = set()
