@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -66,7 +66,7 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
     smallest_size = _file_bytes(folder) + (1 << 20)
     while True:
         try:
-            return lmdb.open(
+            env = lmdb.open(
                 str(folder),
                 map_size=map_size,
                 readonly=readonly,
@@ -85,6 +85,25 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
             if error.code == errno.ENOMEM and _header_claims_too_much(folder, map_size):
                 raise _truncated_file_error(folder) from error
             raise to_storage_error(error, f"opening {folder}") from error
+
+        _keep_from_child_processes(folder / DATA_NAME)
+        return env
+
+
+def _keep_from_child_processes(path: Path) -> None:
+    """Make this process's descriptors of a file non-inheritable, which LMDB does not do for its data file.
+
+    uvloop passes all inheritable descriptors on. After a snapshot has replaced the store, a child such as the sidecar
+    would keep the old file's disk space in use for as long as it runs.
+    """
+    # Windows has no such directory, and LMDB's handles are not inheritable there.
+    with suppress(OSError):
+        file = path.stat()
+        for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+            # The descriptor of `listdir` itself is already closed.
+            with suppress(OSError):
+                if os.path.samestat(os.fstat(descriptor), file):
+                    os.set_inheritable(descriptor, False)
 
 
 def _header_claims_too_much(folder: Path, map_size: int) -> bool:

@@ -1,7 +1,8 @@
-"""A read that overlaps with the activation of a restore."""
+"""What readers and child processes notice of the activation of a restore."""
 
 from __future__ import annotations
 
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
+from raftkv_core.system import IS_LINUX
 from raftkv_testing.storage import contents, fill
 
 
@@ -27,3 +29,11 @@ def test_read_that_races_with_a_restore_returns_the_restored_data(
 
         monkeypatch.setattr(storage._database, "read", read_after_activation)
         assert contents(storage) == {"kv": {b"new": b"1"}}
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="reads /proc")
+def test_child_process_inherits_no_file_of_the_store(tmp_path: Path) -> None:
+    """Otherwise the child would hold on to the disk space of a store that a restore has replaced."""
+    with closing(LmdbStorage(tmp_path, LmdbSettings(reserve_bytes=0))):
+        inherited = subprocess.check_output(["ls", "-l", "/proc/self/fd/"], close_fds=False, text=True)
+    assert str(tmp_path) not in inherited
