@@ -166,6 +166,7 @@ def test_stopped_node_does_not_bootstrap_a_second_cluster(three: list[ClusterNod
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
 def test_restored_node_that_detected_a_live_cluster_does_not_bootstrap_on_restart(
     three: list[ClusterNode], tmp_path: Path
 ) -> None:
@@ -185,9 +186,8 @@ def test_restored_node_that_detected_a_live_cluster_does_not_bootstrap_on_restar
 
 
 @pytest.mark.long
-@pytest.mark.sidecar
-@pytest.mark.parametrize("three", ["sidecar"], indirect=True)
-def test_removed_node_reports_that_it_needs_an_empty_data_directory(three: list[ClusterNode]) -> None:
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_removed_node_reports_that_its_data_must_be_moved_aside(three: list[ClusterNode]) -> None:
     """The node's status gives that advice, as its id cannot be configured."""
     first, removed, _ = three
     assert begin(first).returncode == 0

@@ -46,6 +46,13 @@ def data(lives: Path, tmp_path: Path) -> Path:
 def refused(node: Deployment, status: int = REFUSED) -> str:
     """Return the line that `serve` printed, after checking its exit status and that no data file changed."""
     before = contents(node.data)
+    said = exit_message(node, status)
+    assert contents(node.data) == before
+    return said
+
+
+def exit_message(node: Deployment, status: int = REFUSED) -> str:
+    """Start the node, and return what it printed before it exited with `status`."""
     said_before = len(node.output()) if node.log.exists() else 0
     node.start(wait=False)
     assert node.process is not None
@@ -55,7 +62,6 @@ def refused(node: Deployment, status: int = REFUSED) -> str:
     assert ended == status, said
     assert node.pids() == []
     assert "Traceback" not in said
-    assert contents(node.data) == before
     return said
 
 
@@ -137,3 +143,22 @@ def test_node_refuses_to_start_if_its_log_or_identity_file_is_missing(data: Path
     said = refused(node)
     assert "is missing, but the store holds data up to index" in said
     assert "replace this node" in said
+
+
+def test_sidecar_refuses_a_missing_log_and_the_log_of_another_cluster(tmp_path: Path) -> None:
+    """This engine keeps its own log. The node serves its data again once that log is back."""
+    node, other = (Deployment(tmp_path / name, storage="lmdb", consensus="sidecar") for name in ("own", "other"))
+    for each in (node, other):
+        with each.started():
+            assert each.request("PUT", "/v1/kv/whose", each.folder.name.encode()).status == 204
+
+    own_log = (node.data / "consensus").rename(tmp_path / "own_log")
+    assert "raftkv salvage" in exit_message(node)
+    shutil.rmtree(node.data / "consensus", ignore_errors=True)
+    (other.data / "consensus").rename(node.data / "consensus")
+    assert "differs from log epoch" in exit_message(node)
+
+    shutil.rmtree(node.data / "consensus")
+    own_log.rename(node.data / "consensus")
+    with node.started():
+        assert node.served("GET", "/v1/kv/whose").body == b"own"
