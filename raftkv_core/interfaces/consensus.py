@@ -306,7 +306,7 @@ class MemoryNotes:
 
 
 def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
-    """Return a default `ConsensusContext.propose` that rejects every command, for older tests that omit it."""
+    """Return a default `ConsensusContext.propose` that rejects every command, for inspecting an engine."""
 
     async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
         raise Unavailable("cannot propose: this ConsensusContext was created without `propose`")
@@ -635,8 +635,7 @@ class Consensus(ABC):
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:  # noqa: ARG002
         """Fetch another member's status, the result of its `ConsensusContext.describe()`.
 
-        Optional. Needs no leader. Returns b"" if the member's release does not support the request. Raises
-        Unavailable on timeout.
+        Optional. Needs no leader. Raises Unavailable on timeout.
 
         Without this method, users must give `raftkv doctor` the URL of every member.
         """
