@@ -176,6 +176,42 @@ def test_retention_keeps_an_increment_that_is_still_uploading(play: Any, monkeyp
     play(scenario)
 
 
+def test_retention_keeps_a_full_backup_that_is_still_uploading(play: Any, monkeypatch: Any) -> None:
+    """The parts of a slow full backup stay, even if increments that began much later have been uploaded."""
+    release, held, put, now_s = threading.Event(), [], Target.put, time.time
+    loops, inspect = [], backup_loop.BackupLoop._inspect
+
+    def slow_put(self: Target, name: str, data: bytes) -> None:
+        if "/full/" in name:
+            held.append(name)
+            release.wait(60)
+        put(self, name, data)
+
+    async def recorded_inspect(self: backup_loop.BackupLoop) -> None:
+        await inspect(self)
+        loops.append(self)
+
+    monkeypatch.setattr(backup_loop.BackupLoop, "_inspect", recorded_inspect)
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.put("a")
+            await until(lambda: loops)
+            monkeypatch.setattr(Target, "put", slow_put)
+            full = asyncio.ensure_future(rig.full())
+            await until(lambda: held)
+            monkeypatch.setattr(time, "time", lambda: now_s() + 2 * backup_loop.ABANDONED_S)
+            await rig.put("b")
+            parts = rig.catalog.parts.keys()
+            await inspect(loops[0])
+            remaining_parts = rig.catalog.parts.keys()
+            release.set()
+            full.cancel()
+            assert parts <= remaining_parts
+
+    play(scenario)
+
+
 def test_leader_with_a_slow_clock_reports_unsaved_changes(play: Any, monkeypatch: Any) -> None:
     """The last leader's cuts seem to be in the future."""
     now_s = time.time

@@ -13,6 +13,7 @@ import pytest
 from raftkv_client import Client, Entry, RequestError
 from raftkv_client.transactions import put
 from raftkv_core.commands.row_encoding import KEY_PREFIX
+from raftkv_core.errors import Unavailable
 from raftkv_server.fsm.storage import checksums
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
@@ -107,6 +108,25 @@ def test_stale_read_after_a_write_needs_no_storage_commit(tmp_path: Path) -> Non
             assert db.get("key", level="stale").text == "applied"
         finally:
             node._loop.call_soon_threadsafe(parts.state.committer.resume)
+
+
+def test_direct_get_waits_until_the_log_is_replayed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Storage may lack acknowledged writes after a start, so no get reads it before a linearizable barrier passes."""
+    barriers = []
+
+    async def fail_as_during_replay(level: str, *_arguments: object) -> None:
+        barriers.append(level)
+        raise Unavailable("the log is not replayed yet")
+
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("key", "acknowledged")
+        barrier = embedded_node(db)._runtime.parts.reads.buffered.barrier
+        with monkeypatch.context() as replaying:
+            replaying.setattr(barrier, "reach", fail_as_during_replay)
+            wait_for(lambda: direct(db, b"key") or len(barriers) > 1, "two attempts to open a view")
+            assert direct(db, b"key") is None
+            assert set(barriers) == {"linearizable"}
+        assert wait_for(lambda: direct(db, b"key"), "a direct get")[0].text == "acknowledged"
 
 
 def test_view_keeps_no_rows_that_storage_has_committed(tmp_path: Path) -> None:
