@@ -14,7 +14,7 @@ from raftkv_ops.up.write_rate_and_digests import Samples, next_round
 from raftkv_server.process.address_wait import bound
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch_commands import prepare
-from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.structured_logging import supervisor_logger
 from raftkv_server.process.supervisor import REFUSALS, NodeSupervisor, Phase
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class LocalMember:
         self._log = _open_log(node.log_file)
         self._launch = prepare(node.config, registry, output=self._log.buffer)
         self._supervisor = NodeSupervisor(
-            self._launch, LineLogger(node.config.logging, self._log, node=node.name), restart=restart
+            self._launch, supervisor_logger(node.config.logging, self._log, node=node.name), restart=restart
         )
 
         self._probe: StatusProbe | None = None

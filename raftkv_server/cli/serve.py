@@ -21,9 +21,9 @@ from raftkv_core.registry import Registry
 from raftkv_server.process.address_wait import wait_for_addresses
 from raftkv_server.process.forks import is_fork_unsafe, preload
 from raftkv_server.process.launch_commands import prepare
-from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.preflight import ORIGIN, Origin
+from raftkv_server.process.structured_logging import supervisor_logger
 from raftkv_server.process.supervisor import NodeSupervisor, run
 
 __all__ = ["app"]
@@ -57,7 +57,7 @@ def serve(
     config = resolution.config
     origin = msgspec.json.encode(Origin.of(config, path or config_file, resolution.warnings)).decode()
     is_preloaded = preload(config)
-    log = LineLogger(config.logging, node=config.node.id)
+    log = supervisor_logger(config.logging, node=config.node.id)
     make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
         log("warning", warning)

@@ -10,7 +10,7 @@ The supervisor imports this package before any plugin or event loop. Read it in 
     forks, package_change_detection         children that share memory; an upgrade under a running node
     datadir, socketdir, writable_temp_dirs  the data directory, and places outside of it
     address_wait, join_credentials          checks before a start
-    structured_logging, log_format          logging
+    structured_logging                      logging
     nonblocking_stderr                      log output that never blocks
     build_info, python_build                the installed commit and the interpreter
 """

@@ -7,8 +7,7 @@
 Logs of libraries that use `logging` have the same format; `extra={"fields": {...}}` adds fields. Values of keys that
 name a secret are masked, tracebacks never show local variables, and the debug records of dependencies are dropped.
 
-structlog takes tens of milliseconds to import, so this module imports it on
-first use; the supervisor, which logs only a few lines, does not use it (`process/log_format.py`).
+structlog takes tens of milliseconds to import, so this module imports it on first use.
 """
 
 from __future__ import annotations
@@ -16,22 +15,31 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import suppress
+from datetime import datetime, timezone
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TextIO
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.masking import MASK, is_secret
 from raftkv_core.errors import RequestError
 from raftkv_server.process.error_forwarding import REMEDIES, report
-from raftkv_server.process.log_format import quoted, timestamp
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 
 if TYPE_CHECKING:
     import logging
 
     from raftkv_core.config import LoggingSettings
+    from raftkv_server.process.launch_commands import LogFunction
 
-__all__ = ["configure_logging", "get_logger", "ignore_abandoned_requests", "keep_logging"]
+__all__ = [
+    "configure_logging",
+    "get_logger",
+    "ignore_abandoned_requests",
+    "keep_logging",
+    "supervisor_logger",
+    "timestamp",
+]
 
 Event = MutableMapping[str, Any]
 
@@ -74,7 +82,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 structlog.processors.format_exc_info,
                 _mask_queries,
-                _json_line if settings.format == "json" else _ConsoleLine(colours=stream.isatty()),
+                _renderer(settings, stream),
             ],
         )
     )
@@ -97,6 +105,30 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
         logger_factory=structlog.stdlib.LoggerFactory(),
         wrapper_class=structlog.make_filtering_bound_logger(level),
     )
+
+
+def supervisor_logger(settings: LoggingSettings, to: IO[str] | None = None, **bound: object) -> LogFunction:
+    """Return a function that logs to `to` (default: standard error). `bound`: fields to add to every line.
+
+    It leaves the configuration of the process alone, because `raftkv up` supervises several nodes, each with its own
+    log, and because forked children would inherit that configuration.
+    """
+    import logging  # noqa: PLC0415
+
+    structlog = _structlog()
+    formatter = structlog.wrap_logger(
+        structlog.ReturnLogger(),
+        processors=[structlog.stdlib.add_log_level, _mask, _stamp, _renderer(settings, to or sys.stderr)],
+        wrapper_class=structlog.make_filtering_bound_logger(getattr(logging, settings.level.upper())),
+    ).bind(**bound)
+
+    def log(level: str, event: str, **fields: object) -> None:
+        if line := getattr(formatter, level)(event, **fields):
+            # A full disk or a closed terminal must not stop the node.
+            with suppress(OSError):
+                print(f"{line}\n", end="", file=to or sys.stderr, flush=True)
+
+    return log
 
 
 def _incident_handler(process: str) -> logging.Handler:
@@ -177,6 +209,11 @@ def _add_fields(_logger: object, _method: str, event: Event) -> Event:
     return {**fields, **event} if isinstance(fields, dict) else event
 
 
+def timestamp() -> str:
+    """Return the time in UTC, as logs show it."""
+    return datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def _stamp(_logger: object, _method: str, event: Event) -> Event:
     first = {"timestamp": timestamp(), "level": event.pop("level"), "event": event.pop("event")}
     return {**first, **event}
@@ -203,12 +240,16 @@ def _mask_queries(_logger: object, _method: str, event: Event) -> Event:
     return event
 
 
+def _renderer(settings: LoggingSettings, stream: IO[str]) -> Callable[[object, str, Event], str]:
+    return _json_line if settings.format == "json" else _ConsoleLine(colours=stream.isatty())
+
+
 def _json_line(_logger: object, _method: str, event: Event) -> str:
     return json.dumps(event, default=repr)
 
 
 class _ConsoleLine:
-    """Formats lines like the supervisor's (`process/log_format.py`), with colours on a terminal."""
+    """Formats lines for people, with colours on a terminal."""
 
     def __init__(self, *, colours: bool) -> None:
         self._colours = colours
@@ -221,7 +262,7 @@ class _ConsoleLine:
         if self._colours:
             shown = f"\x1b[{_COLOURS.get(level, '0')}m{shown}\x1b[0m"
         parts = [str(event.pop("timestamp")), shown, _one_line(event.pop("event"))]
-        parts += [f"{key}={quoted(value)}" for key, value in event.items()]
+        parts += [f"{key}={_quoted(value)}" for key, value in event.items()]
         # A message may quote a client. Indented, none of its lines can pass for a line of the log.
         traceback = [f"  {_one_line(line)}" for line in str(exception).split("\n")] if exception else []
         return "\n".join([" ".join(parts), *traceback])
@@ -230,3 +271,9 @@ class _ConsoleLine:
 def _one_line(value: object) -> str:
     """Escape control characters, so that external text cannot start a new line or move the terminal's cursor."""
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in str(value))
+
+
+def _quoted(value: object) -> str:
+    """Quote a value if it would be ambiguous without quotes."""
+    text = str(value)
+    return text if text and text.isprintable() and not set(text) & set(" \"'=") else repr(text)

@@ -18,9 +18,9 @@ BEGIN = """
 import os, sys
 from functools import partial
 from raftkv_core.config import LoggingSettings
-from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.structured_logging import supervisor_logger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
-say = LineLogger(LoggingSettings())
+say = supervisor_logger(LoggingSettings())
 make_nonblocking(partial(say, "warning"))
 """
 

@@ -532,7 +532,7 @@ MAIN = """
 import os, sys
 from raftkv_core.config import LoggingSettings
 from raftkv_server.process.launch_commands import Launch
-from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.structured_logging import supervisor_logger
 from raftkv_server.process.supervisor import NodeSupervisor, run
 
 script, node, *transports = sys.argv[1:]
@@ -541,7 +541,7 @@ launch = Launch(
     [(f"t{n}", [sys.executable, script, f"t{n}", each]) for n, each in enumerate(transports)],
     os.environ,
 )
-sys.exit(run(NodeSupervisor(launch, LineLogger(LoggingSettings()))))
+sys.exit(run(NodeSupervisor(launch, supervisor_logger(LoggingSettings()))))
 """
 
 

@@ -6,16 +6,15 @@ import errno
 import io
 import json
 import re
-from pathlib import Path
 
 from raftkv_core.config import LoggingSettings
-from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.structured_logging import supervisor_logger
 
 
 def test_console_format_has_time_level_event_and_fields() -> None:
     """A line has time, level, event and fields. Ambiguous values are quoted, and debug lines are left out."""
     to = io.StringIO()
-    say = LineLogger(LoggingSettings(), to, node="node1")
+    say = supervisor_logger(LoggingSettings(), to, node="node1")
     say("debug", "not shown")
     say("warning", "node ended", ended="exit status 1", delay_s=0.1)
     when = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"
@@ -26,10 +25,10 @@ def test_console_format_has_time_level_event_and_fields() -> None:
 def test_json_format_writes_one_object_per_line() -> None:
     """Each line is one JSON object, whatever the values are."""
     to = io.StringIO()
-    LineLogger(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, path=Path("/x"))
+    supervisor_logger(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, odd=b"x")
     line = json.loads(to.getvalue())
     del line["timestamp"]
-    assert line == {"level": "info", "event": "ready", "node": "node1", "pid": 7, "path": "/x"}
+    assert line == {"level": "info", "event": "ready", "node": "node1", "pid": 7, "odd": "b'x'"}
 
 
 def test_unwritable_log_does_not_stop_the_supervisor() -> None:
@@ -39,4 +38,4 @@ def test_unwritable_log_does_not_stop_the_supervisor() -> None:
         def flush(self) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    LineLogger(LoggingSettings(), Full())("error", "node ended")
+    supervisor_logger(LoggingSettings(), Full())("error", "node ended")
