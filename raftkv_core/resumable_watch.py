@@ -15,7 +15,7 @@ from typing import Final, cast
 from raftkv_core import commands
 from raftkv_core.errors import Compacted, InvalidRequest, NotApplied, OutcomeUnknown
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import Change, ChangesPage, raise_for_status
+from raftkv_core.values import Change, ChangesPage, above_prefix, raise_for_status
 
 __all__ = ["follow"]
 
@@ -36,7 +36,7 @@ async def follow(
     is given: that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
     checkpoint = _Checkpoint(store, POSITIONS + name)
-    end = _first_key_after_prefix(prefix)
+    end = above_prefix(prefix)
 
     await checkpoint.load()
     while True:
@@ -60,12 +60,6 @@ async def follow(
             revision_before_rereading = await _read_current_revision(store)
             await on_gap()
             await checkpoint.save(revision_before_rereading)
-
-
-def _first_key_after_prefix(prefix: bytes) -> bytes | None:
-    """Return the exclusive end of the range of keys that start with `prefix`, or None if it has no end."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 async def _read_current_revision(store: Store) -> int:

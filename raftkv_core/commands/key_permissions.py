@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.values import above_prefix
 
 __all__ = [
     "DIGEST_BYTES",
@@ -132,8 +133,7 @@ def _range_of(rule: str) -> tuple[bytes, bytes]:
     if not rule.endswith("*"):
         return rule.encode(), rule.encode() + b"\x00"
     prefix = rule[:-1].encode()
-    # Incrementing the last byte cannot overflow, because UTF-8 has no byte 0xff.
-    return prefix, prefix and prefix[:-1] + bytes((prefix[-1] + 1,))
+    return prefix, above_prefix(prefix) or b""
 
 
 def rule_for(start: bytes, end: bytes | None) -> str:

@@ -17,7 +17,7 @@ from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import DataStore, Range, Record
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
-from raftkv_server._util.prefixes import above_prefix
+from raftkv_core.values import above_prefix
 from raftkv_server.fsm.storage.columnar_results import Columns
 from raftkv_server.reads.store import QUICK_ROWS
 from raftkv_server.reads.watch_range_index import KeyRange

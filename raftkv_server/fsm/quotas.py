@@ -24,8 +24,7 @@ import msgpack
 from raftkv_core.commands.row_encoding import KEY_LENGTH, KEY_PREFIX, KEYS_END, RECORD_HEAD, check_head, user_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
-from raftkv_core.values import Quota, Status
-from raftkv_server._util.prefixes import above_prefix
+from raftkv_core.values import Quota, Status, above_prefix
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import QUOTAS_END, QUOTAS_START, USAGE_KEY

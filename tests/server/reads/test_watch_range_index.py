@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_server._util.prefixes import above_prefix
+from raftkv_core.values import above_prefix
 from raftkv_server.reads.watch_range_index import KeyRange, Ranges
 
 keys = st.text("ab\xff", max_size=3).map(lambda text: text.encode("latin-1"))
