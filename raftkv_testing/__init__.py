@@ -2,7 +2,7 @@
 everybody: it runs a store for the tests of programs that use one.
 
 The suites need pytest, Hypothesis, and a `conftest.py` that says `pytest_plugins = ["raftkv_testing.plugin"]`.
-Everything else here works without either.
+The suites and `deployment` also need psutil. Everything else here works without these libraries.
 """
 
 from __future__ import annotations

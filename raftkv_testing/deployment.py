@@ -23,6 +23,8 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+import psutil
+
 from raftkv_server.process import socketdir
 from raftkv_server.process.launch_commands import RESOLVED
 from raftkv_testing.mounts import Mounts
@@ -218,22 +220,17 @@ management_bind = "127.0.0.1:{self.management_port}"
         """
         if self.process is not None and self.process.poll() is None:
             yield self.process.pid, "supervisor"
-        own_variable = f"{RESOLVED}={self._resolved}".encode()
-        for entry in Path("/proc").iterdir():
-            try:
-                if entry.name.isdecimal() and own_variable in (entry / "environ").read_bytes().split(b"\0"):
-                    yield int(entry.name), self._classify_process(entry)
-            except OSError:
-                # The process has exited.
-                continue
+        for process in psutil.process_iter():
+            # The process may have exited, or belong to another user.
+            with suppress(psutil.Error, ProcessLookupError):
+                if process.environ().get(RESOLVED) == str(self._resolved):
+                    yield process.pid, self._classify_process(process.pid, process.cmdline())
 
-    def _classify_process(self, proc_entry: Path) -> ProcessKind:
-        """Tell from its directory in /proc which of the node's processes this is. Raises OSError if it has exited."""
-        pid = int(proc_entry.name)
-        arguments = (proc_entry / "cmdline").read_bytes().split(b"\0")
-        if b"raftkv_server.node" in arguments:
+    def _classify_process(self, pid: int, arguments: list[str]) -> ProcessKind:
+        """Return which of the node's processes this is. Raises ProcessLookupError if it has exited."""
+        if "raftkv_server.node" in arguments:
             return "node"
-        if b"raftkv_server.services" in arguments:
+        if "raftkv_server.services" in arguments:
             return "service"
         # The engine's children share the node's session, and the transport's first process leads one of its own.
         if os.getsid(pid) == self._session_of_node():
@@ -329,13 +326,8 @@ def _has_ended(pid: int) -> bool:
 
     Its parent may still have to collect the exit status.
     """
-    # The process, or one of its threads, may be gone by now.
-    with suppress(OSError):
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(OSError):
-                fields_after_name = (thread / "stat").read_text().rpartition(")")[2].split()
-                state = fields_after_name[0]
-                is_zombie_or_dead = state in "ZX"
-                if not is_zombie_or_dead:
-                    return False
-    return True
+    try:
+        process = psutil.Process(pid)
+        return process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
+    except psutil.NoSuchProcess:
+        return True

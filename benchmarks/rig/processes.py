@@ -1,13 +1,14 @@
-"""Find the processes of a deployment, and read their private memory and CPU time from /proc."""
+"""Find the processes of a deployment, and read their private memory and CPU time."""
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from raftkv_server.process.launch_commands import NODE_MODULE
 
@@ -24,7 +25,7 @@ __all__ = [
     "proportional_memory_mib",
 ]
 
-EXITED: Final = (FileNotFoundError, ProcessLookupError)
+EXITED: Final = (FileNotFoundError, ProcessLookupError, psutil.NoSuchProcess)
 """A listed process can exit before it is read: a node that has just started runs `raftkv-sidecar try`."""
 
 
@@ -45,20 +46,18 @@ class CpuMeter:
 def processes(root: int) -> list[int]:
     """Return the pid `root` and the pids of all its descendants."""
     found = [root]
-    for pid in found:
-        with suppress(*EXITED):
-            for children in _thread_texts(pid, "children"):
-                found += map(int, children.split())
+    with suppress(*EXITED):
+        found += [child.pid for child in psutil.Process(root).children(recursive=True)]
     return found
 
 
 def etcd_processes() -> list[int]:
     """Return the etcd members that this program has started."""
     found = []
-    for pid in processes(os.getpid()):
+    for child in psutil.Process().children(recursive=True):
         with suppress(*EXITED):
-            if _text(pid, "comm") == "etcd\n":
-                found.append(pid)
+            if child.name() == "etcd":
+                found.append(child.pid)
     return found
 
 
@@ -69,16 +68,17 @@ def members(root: int) -> dict[str, int]:
     workers: dict[str, list[int]] = {}
     for pid in processes(root):
         with suppress(*EXITED):
-            environ = dict(entry.partition("=")[::2] for entry in _text(pid, "environ").split("\0"))
+            process = psutil.Process(pid)
+            environ = process.environ()
             if "RAFTKV_RESOLVED" not in environ:
                 continue
 
             node = Path(environ["RAFTKV_RESOLVED"]).parents[2].name
             if NODE_MODULE in command_line(pid):
                 named[node] = pid
-            elif _parent(pid) == root:
+            elif process.ppid() == root:
                 named[f"{node} gunicorn"] = pid
-            elif NODE_MODULE in command_line(_parent(pid)):
+            elif NODE_MODULE in command_line(process.ppid()):
                 named[f"{node} engine"] = pid
             else:
                 workers.setdefault(node, []).append(pid)
@@ -89,7 +89,11 @@ def members(root: int) -> dict[str, int]:
 
 
 def command_line(pid: int) -> str:
-    return _text(pid, "cmdline").replace("\0", " ")
+    """Return the process's arguments, joined by spaces; "" if it has exited and is not reaped yet."""
+    try:
+        return " ".join(psutil.Process(pid).cmdline())
+    except psutil.ZombieProcess:
+        return ""
 
 
 def own_memory_mib(pid: int) -> float:
@@ -113,35 +117,19 @@ def cpu_seconds(pid: int) -> float:
 
 def count_wakeups(pid: int) -> int:
     """Return the number of voluntary context switches of the process's current threads."""
-    statuses = _thread_texts(pid, "status")
-    return sum(int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0]) for status in statuses)
+    total = 0
+    for thread in psutil.Process(pid).threads():
+        with suppress(*EXITED):
+            total += psutil.Process(thread.id).num_ctx_switches().voluntary
+    return total
 
 
 def _read_mib(pid: int, file: str, field: str) -> float:
-    """Return a size from a file in /proc/PID. Raises one of `EXITED`, also if the process is not reaped yet."""
-    words = _text(pid, file).partition(f"\n{field}:")[2].split()
+    """Return a size from a file in /proc/PID, which has more of them than psutil.
+
+    Raises one of `EXITED`, also if the process is not reaped yet.
+    """
+    words = Path(f"/proc/{pid}/{file}").read_text().partition(f"\n{field}:")[2].split()
     if not words:
         raise ProcessLookupError(pid)
     return int(words[0]) / 1024
-
-
-def _parent(pid: int) -> int:
-    return int(_stat(pid)[1])
-
-
-def _stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat that follow the process name, which may contain spaces."""
-    return _text(pid, "stat").rpartition(")")[2].split()
-
-
-def _text(pid: int, name: str) -> str:
-    return Path(f"/proc/{pid}/{name}").read_text()
-
-
-def _thread_texts(pid: int, name: str) -> list[str]:
-    """Return the file `name` of each of the process's threads."""
-    texts = []
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(*EXITED):  # the thread has just exited
-            texts.append((task / name).read_text())
-    return texts

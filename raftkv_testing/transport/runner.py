@@ -34,9 +34,10 @@ from raftkv_server.process.launch_commands import RESOLVED
 from raftkv_server.rates.messages import Accountant
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.in_memory_store import MachineStore
+from raftkv_testing.listening import listening_addresses
 from raftkv_testing.transport.captured_log import captured_debug_log
 from raftkv_testing.transport.fake_node import StandInNode
-from raftkv_testing.transport.sockets import listening, members, numeric, open_files
+from raftkv_testing.transport.sockets import members, numeric
 from raftkv_testing.transport_client import DEADLINE_S, accepts
 
 __all__ = ["Host", "InProcessHost", "ProcessHost", "Refused"]
@@ -197,7 +198,7 @@ class InProcessHost(Host):
         super().__init__(plugin, settings)
         self._factory = factory
         self._transport: InProcessTransport | None = None
-        self._others: set[str] = set()
+        self._others: set[Address] = set()
         self._tasks_before: set[asyncio.Task[Any]] = set()
         self._log = io.StringIO()
         self._capturing = ExitStack()
@@ -205,7 +206,7 @@ class InProcessHost(Host):
         """Attributes of the store that the transport tried to use although they are not in the protocol."""
 
     def start(self) -> None:
-        self._others = open_files({os.getpid()})
+        self._others = listening_addresses({os.getpid()})
         self._tasks_before = self.loop.tasks()
 
         async def start() -> InProcessTransport:
@@ -226,7 +227,7 @@ class InProcessHost(Host):
             self.loop.run(_turns())
 
     def bound(self) -> set[Address]:
-        return listening({os.getpid()}, besides=self._others)
+        return listening_addresses({os.getpid()}) - self._others
 
     def left(self) -> list[str]:
         return [f"task {task.get_coro()}" for task in self.loop.tasks() - self._tasks_before]
@@ -315,11 +316,11 @@ class ProcessHost(Host):
     def pids(self) -> set[int]:
         """Return all processes of the transport, including those that have left its session."""
         return (
-            set() if self._process is None else members(self._process.pid, f"{RESOLVED}={self._layout.resolved_file}")
+            set() if self._process is None else members(self._process.pid, RESOLVED, str(self._layout.resolved_file))
         )
 
     def bound(self) -> set[Address]:
-        return listening(self.pids())
+        return listening_addresses(self.pids())
 
     def left(self) -> list[str]:
         return [f"process {pid}" for pid in self.pids()]

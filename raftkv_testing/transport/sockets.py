@@ -1,20 +1,20 @@
-"""The transport contract's view from outside: listening sockets, processes, and bytes on the wire."""
+"""The transport contract's view from outside: addresses, processes, and bytes on the wire."""
 
 from __future__ import annotations
 
 import errno
-import resource
+import os
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
+
+import psutil
 
 from raftkv_core.addresses import Address
-from raftkv_testing.listening import listening_sockets
 from raftkv_testing.transport_client import ANSWER_S, open_socket
 
-__all__ = ["end_sending", "has_ended", "listening", "members", "memory_bytes", "numeric", "open_files", "recorded"]
+__all__ = ["end_sending", "has_ended", "members", "memory_bytes", "numeric", "recorded"]
 
 
 def end_sending(connection: socket.socket) -> None:
@@ -37,57 +37,28 @@ def has_ended(connection: socket.socket) -> bool:
     return True
 
 
-def members(session: int, variable: str) -> set[int]:
-    """Return the processes of a session, and all others with the environment variable `NAME=value`."""
+def members(session: int, variable: str, value: str) -> set[int]:
+    """Return the running processes of a session, and all others whose environment has this value of `variable`."""
     found = set()
-    for folder in Path("/proc").iterdir():
-        if not folder.name.isdecimal():
-            continue
-        with suppress(OSError):
-            fields = (folder / "stat").read_text(errors="replace").rpartition(")")[2].split()
-            state, _parent, _group, its_session = fields[:4]
-            # Z is a zombie, and X is dead.
-            is_alive = state not in "ZX"
-            if is_alive and (int(its_session) == session or _has(folder, variable)):
-                found.add(int(folder.name))
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, ProcessLookupError):
+            is_alive = process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+            if is_alive and (os.getsid(process.pid) == session or process.environ().get(variable) == value):
+                found.add(process.pid)
     return found
-
-
-def _has(folder: Path, variable: str) -> bool:
-    with suppress(OSError):
-        return variable.encode() in (folder / "environ").read_bytes().split(b"\0")
-    return False
 
 
 def memory_bytes(pids: set[int]) -> int:
     """Return the resident memory of the processes."""
-    pages = 0
+    total = 0
     for pid in pids:
-        with suppress(OSError):
-            pages += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return pages * resource.getpagesize()
-
-
-def open_files(pids: set[int]) -> set[str]:
-    """Return the kernel's names of the files and sockets that the processes have open."""
-    own = set()
-    for pid in pids:
-        with suppress(OSError):
-            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-                with suppress(OSError):
-                    own.add(str(descriptor.readlink()))
-    return own
-
-
-def listening(pids: set[int], besides: Iterable[str] = ()) -> set[Address]:
-    """Return the TCP and UNIX addresses on which the processes accept connections, except for the sockets in
-    `besides`, an earlier result of `open_files`."""
-    own = open_files(pids).difference(besides)
-    return {address for inode, address in listening_sockets() if f"socket:[{inode}]" in own}
+        with suppress(psutil.NoSuchProcess):
+            total += psutil.Process(pid).memory_info().rss
+    return total
 
 
 def numeric(address: Address) -> Address:
-    """Convert an address to the form that `listening` returns."""
+    """Convert an address to the form that `listening_addresses` returns."""
     if address.port == -1:
         return address
     host = address.host if address.host not in ("", "*") else "0.0.0.0"  # noqa: S104 - compared with, not bound

@@ -3,9 +3,9 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from benchmarks.rig import costs
@@ -53,9 +53,13 @@ def test_memory_of_a_process_that_is_not_reaped_yet_counts_as_exited():
             own_memory_mib(child.pid)
 
 
-def test_exited_thread_hides_neither_wakeups_nor_children(monkeypatch):
-    list_folder = Path.iterdir
-    monkeypatch.setattr(Path, "iterdir", lambda folder: iter([folder / "0", *list_folder(folder)]))
+def test_descendants_of_a_process_are_found():
     with subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE) as child:
         assert child.pid in processes(os.getpid())
+
+
+def test_exited_thread_does_not_hide_the_wakeups_of_the_others(monkeypatch):
+    with subprocess.Popen([sys.executable, "-c", ""]) as exited:
+        threads = [SimpleNamespace(id=exited.pid), *psutil.Process().threads()]
+    monkeypatch.setattr(psutil.Process, "threads", lambda _process: threads)
     assert count_wakeups(os.getpid()) > 0
