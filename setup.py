@@ -30,7 +30,6 @@ SOURCES = (
     "tools/__init__.py",
     "tools/go/*.py",
     "tools/sidecar.py",
-    "tools/progress.py",
     "plugins/consensus_sidecar_grpc/packing.py",
     "plugins/consensus_sidecar_grpc/sidecar/**/*.go",
     "plugins/consensus_sidecar_grpc/sidecar/go.*",

@@ -14,19 +14,17 @@ from __future__ import annotations
 
 import argparse
 import filecmp
-import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections import Counter, defaultdict
 from pathlib import Path
 
 from plugins.consensus_sidecar_grpc import packing
 from tools.go.licenses import licenses
-from tools.go.programs import BUILT, ROOT, Go, GoProgram, build, find_go, go_environ, go_here, run_go
+from tools.go.programs import BUILT, ROOT, GoProgram, build, find_go, go_environ, go_here, run_go
 
 __all__ = ["BINARY", "PROGRAM", "faults", "generate", "install", "install_if_possible"]
 
@@ -124,65 +122,15 @@ def _body(text: str) -> str:
 
 
 def test(*, race: bool) -> int:
-    """Run go vet and the Go tests, and write a report to TEST_REPORT as conftest.py does. Returns the exit status."""
+    """Run go vet and the Go tests. Returns the exit status."""
     go = find_go(MODULE)
-    try:
-        run_go(go, ["vet", "./..."], MODULE)
-    except RuntimeError as error:
-        print(error)
-        return 1
-    short = not race
-    if race and shutil.which(os.environ.get("CC", "cc")) is None:
-        print("Go's race detector needs a C compiler, so the tests run without it")
-        race = False
-        skips = {"needs a C compiler (Go's race detector)": 1}
-    else:
-        skips = {}
-    counts, names, failed_output = _run_tests(go, race=race, short=short)
-    print(failed_output, end="")
-    print(f"{counts['pass']} passed, {counts['fail']} failed, {counts['skip'] + len(skips)} skipped")
-    if report := os.environ.get("TEST_REPORT"):
-        values = {
-            "passed": counts["pass"],
-            "failed": counts["fail"],
-            "skipped": counts["skip"] + len(skips),
-            "skips": skips,
-            "ran": names["pass"] + names["fail"] + names["skip"],
-            "deselected": names["long"],
-        }
-        Path(report).write_text(json.dumps(values))
-    return int(counts["fail"] > 0 or counts["pass"] == 0)
-
-
-def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
     environ = {**go_environ(go.path), "CGO_ENABLED": str(int(race))}
-    options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
-    options.append("-vet=off")  # `test` has run all of vet's checks
-    command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]
-    done = subprocess.run(  # noqa: S603 - our own command line
-        command, cwd=MODULE, env=environ, capture_output=True, text=True, check=False
-    )
-    counts: Counter[str] = Counter()
-    names: dict[str, list[str]] = defaultdict(list)
-    said: dict[tuple[str, str], list[str]] = {}
-    broken = [] if done.returncode in (0, 1) else [done.stderr]
-    for line in done.stdout.splitlines():
-        event = json.loads(line)
-        where = (event.get("Package", event.get("ImportPath", "")), event.get("Test", ""))
-        if event["Action"] in ("output", "build-output"):
-            said.setdefault(where, []).append(event["Output"])
-        elif event["Action"] in ("pass", "fail", "skip") and "Test" in event:
-            is_long = event["Action"] == "skip" and any(each.endswith(": long\n") for each in said[where])
-            outcome = "long" if is_long else event["Action"]
-            counts[outcome] += 1
-            names[outcome].append(f"{where[0]}:{where[1]}")
-            if event["Action"] != "fail":
-                said.pop(where, None)
-        elif event["Action"] in ("fail", "build-fail"):  # includes the tests that a crash left without a result
-            broken += ["".join(lines) for (package, _), lines in said.items() if package == where[0]]
-    if done.returncode and not counts["fail"]:
-        counts["fail"] = 1  # the build failed, or a test crashed
-    return counts, names, "".join(broken)
+    # Most tests wait for elections, so more run at once than there are cores.
+    options = ["-count=1", "-vet=off", "-timeout=600s", "-parallel=4", "-race" if race else "-short"]
+    for command in (["vet"], ["test", *options]):
+        if status := subprocess.call([go.path, *command, "./..."], cwd=MODULE, env=environ):  # noqa: S603 - runs Go
+            return status
+    return 0
 
 
 def main() -> int:

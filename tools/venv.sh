@@ -73,7 +73,7 @@ if [ ! -f "constraints/py$version.txt" ]; then
 fi
 
 install() {
-    PYTHONWARNINGS=ignore "$venv/bin/python" -m pip install --no-compile --progress-bar off "$selection" "$@"
+    PYTHONWARNINGS=ignore "$venv/bin/python" -m pip install --no-compile "$selection" "$@"
 }
 
 # Dependency groups need a newer pip than some Pythons include. Upgrading it takes a third as long as everything else.
@@ -81,63 +81,16 @@ basis=setuptools compiled=yes
 case " $* " in *" --group "*) basis="pip $basis" ;; esac
 case " $* " in *" --no-compile "*) compiled='' ;; esac
 
+echo "==> Setting up $venv with Python $version"
+if ! { install --upgrade $basis && install --no-build-isolation "$@"; }; then
+    echo "error: pip failed. If it reached no package index, check the network or pip's settings" >&2
+    echo "(pip config list). Then run make again; it continues from there." >&2
+    exit 1
+fi
+
 # Compiles on all processors, which pip cannot, and includes our own sources: otherwise all processes of all nodes
 # would do it at their first start. Files that do not compile are not modules that anybody imports.
-compile() {
-    [ -z "$compiled" ] || {
-        echo "Compiling"
-        "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" raftkv_* plugins || :
-    }
-}
-
-# pip prints a hundred lines, so this shows a single one, which is updated on a terminal.
-log=$venv/pip.log
-errors=$venv/pip.errors
-title="Setting up $venv with Python $version"
-progress() {
-    set -f
-    count=0
-    shown "$title ..."
-    while IFS= read -r line; do
-        echo "$line" >&5
-        case $line in
-            Collecting\ *)
-                count=$((count + 1))
-                set -- $line
-                [ ! -t 1 ] || shown "$title: package $count, ${2%%[<>=~!;[]*}"
-                ;;
-            Installing\ *) [ ! -t 1 ] || shown "$title: installing $count packages" ;;
-            Compiling) [ ! -t 1 ] || shown "$title: compiling $count packages" ;;
-        esac
-    done 5>"$log"
-    [ ! -t 1 ] || { shown "$title: $count packages" && echo; }
-}
-shown() {
-    if [ -t 1 ]; then printf '\r%s\033[K' "$1"; else echo "$1"; fi
-}
-
-# Shows that the set-up goes on while pip is silent.
-tick() {
-    while sleep 10 >/dev/null 2>&1 && kill -0 $$ 2>/dev/null; do
-        if [ -t 1 ]; then printf .; else shown "$title: still at work"; fi
-    done
-}
-tick &
-trap "kill $! 2>/dev/null || :" EXIT
-
-exec 4>&1
-status=$({
-    {
-        { install --upgrade $basis && install --no-build-isolation "$@" && compile; } 2>"$errors" 3>&- 4>&- &&
-            echo 0 >&3 || echo $? >&3
-    } | progress >&4 3>&-
-} 3>&1)
-status=${status:-1}
-if [ "$status" -ne 0 ]; then
-    cat "$errors" >&2
-    echo "error: pip failed; its output is in $log. If it reached no package index, check the network" >&2
-    echo "or pip's settings (pip config list). Then run make again; it continues from there." >&2
+if [ -n "$compiled" ]; then
+    echo "==> Compiling the modules"
+    "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" raftkv_* plugins || :
 fi
-cat "$errors" >>"$log" # include warnings
-rm "$errors"
-exit "$status"

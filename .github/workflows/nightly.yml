@@ -1,5 +1,5 @@
 # The matrix and the soaks run as root, which power loss and partitions need. Tests whose programs the runner lacks are
-# skipped, and the summary counts them.
+# skipped, and pytest's summaries name them.
 name: Nightly
 
 on:
@@ -36,7 +36,7 @@ jobs:
         with:
           python-version: "3.x"
           check-latest: true
-      - run: make test ARGS=newest PYTHON=python
+      - run: make test TEST_ENV=newest PYTHON=python
 
   soak:
     runs-on: ubuntu-latest

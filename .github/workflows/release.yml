@@ -15,7 +15,9 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: |
+            3.10
+            3.15
       - run: make check dist image docs
       - uses: actions/upload-artifact@v4
         with:

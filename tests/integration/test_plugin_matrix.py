@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from configparser import ConfigParser
 from contextlib import closing
 from pathlib import Path
 
@@ -14,10 +15,13 @@ QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar")}
 
 
 def pairs():
-    for storage in ("lmdb", "memory"):
-        for consensus in ("solo", "pysyncobj", "sidecar"):
-            marks = [] if (storage, consensus) in QUICK else [pytest.mark.long]
-            yield pytest.param(storage, consensus, marks=marks)
+    """Yield the pairs of the plugin matrix in tox.ini."""
+    tox = ConfigParser(interpolation=None)
+    tox.read(Path(__file__).parents[2] / "tox.ini")
+    for environment in tox["tox"]["env_list"].split():
+        storage, consensus = environment.split("-")
+        marks = [] if (storage, consensus) in QUICK else [pytest.mark.long]
+        yield pytest.param(storage, consensus, marks=marks)
 
 
 @pytest.mark.parametrize(("storage", "consensus"), list(pairs()))

@@ -135,8 +135,8 @@ def test_build_context_contains_only_the_packages() -> None:
         "tools",
     }
     assert {path.parts[0] for path in files} == around
-    names = "__init__.py go/__init__.py go/downloads.py go/licenses.py go/programs.py packaging/client_module.py"
-    needed = {Path("tools", name) for name in (*names.split(), "progress.py", "sidecar.py", "venv.sh")}
+    names = "__init__.py go/__init__.py go/licenses.py go/programs.py packaging/client_module.py"
+    needed = {Path("tools", name) for name in (*names.split(), "sidecar.py", "venv.sh")}
     assert {path for path in files if path.parts[0] == "tools"} == needed
     assert not [path for path in files if "bin" in path.parts]  # it is built there
     examples = {path for path in files if path.parts[0] == "docs"}  # `raftkv plugins new` writes them, with tests
@@ -158,7 +158,6 @@ def test_image_works_without_the_source_tree(image: Path) -> None:
         name.lower().replace("-", "_") for name in packages
     }
     assert "editable_project_location" not in packages[ours.name]
-    assert not (image / "opt/raftkv/pip.log").exists()
 
 
 def test_the_sidecar_is_in_the_image(image: Path) -> None:

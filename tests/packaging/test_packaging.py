@@ -18,7 +18,6 @@ from raftkv_core.hookspecs import ExtensionPlugin
 from raftkv_core.registry import Registry
 from tools.packaging.distributions import client, product
 from tools.testing.interpreters import SUPPORTED, dotted
-from tools.testing.needs import PLUGINS
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -106,14 +105,10 @@ def test_deployments_install_the_extras_of_every_plugin(installer: str) -> None:
     assert {each for extra in extras.split(",") for each in CORE.project["optional-dependencies"][extra]} == required
 
 
-def test_every_plugin_is_tested_and_type_checked() -> None:
-    """A new plugin cannot be forgotten by the tests or by mypy."""
-    folders = [each.relative_to(ROOT).as_posix() for each in FOLDERS]
-    assert folders == sorted(plugin.directory for plugin in PLUGINS.values())
-    mypy = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]
-    for folder in folders:
-        assert f"$MYPY_CONFIG_FILE_DIR/{folder}" in mypy["mypy_path"]
-        assert f"{folder}/raftkv_{Path(folder).name}" in mypy["files"]
+def test_imports_of_every_package_are_checked() -> None:
+    """A new plugin cannot be forgotten by import-linter."""
+    linter = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
+    assert set(linter["root_packages"]) == CORE.roots.keys()
 
 
 @EACH_PYTHON

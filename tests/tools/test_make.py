@@ -74,49 +74,31 @@ def test_optimized_python_is_preferred(tmp_path: Path, named: str, slow: set[str
 
 
 PIP = """case "$*" in
-    *--version) echo 3.11 ;;
-    *"sys.version_info"*) echo 3.11 ;;
-    *--upgrade* | *compileall*) echo "$@" ;;
-    *) for package in {packages}; do
-            echo "Collecting $package>=1.5 (from raftkv==0.1.0->-r requirements.txt (line 1))"
-            echo "  Downloading $package.whl (27 kB)"
-        done
-        echo "Building wheels for collected packages: raftkv"
-        echo "  Building editable for raftkv (pyproject.toml): started"
-        echo "Installing collected packages: {packages}"
-        echo "{error}" >&2
-        exit {status} ;;
+    *--version | *"sys.version_info"*) echo {version} ;;
+    *) echo "python $@"; exit {status} ;;
 esac"""
+"""A fake Python in a virtual environment, which prints the arguments of each installation."""
 
 
-@pytest.mark.parametrize(
-    ("status", "error"), [(0, "WARNING: you are root"), (3, "ERROR: no space left\nERROR: on device")]
-)
-def test_installing_shows_progress_and_errors(tmp_path: Path, status: int, error: str) -> None:
-    """One line and pip's warnings replace pages of output. A failure shows all errors, the status and a remedy."""
-    packages = " ".join(f"package{number}" for number in range(60))
-    executable(tmp_path / "venv/bin/python", PIP.format(packages=packages, error=error, status=status))
+@pytest.mark.parametrize("status", [0, 3])
+def test_installation_is_announced_and_a_failure_has_a_remedy(tmp_path: Path, status: int) -> None:
+    """One line comes before pip's own output. Nothing is compiled after a failure."""
+    executable(tmp_path / "venv/bin/python", PIP.format(version="3.11", status=status))
     done = set_up(tmp_path, "exit 1")
-    assert done.returncode == status
-    assert done.stdout == f"Setting up {tmp_path / 'venv'} with Python 3.11 ...\n"
-    log = tmp_path / "venv/pip.log"
-    assert "  Downloading package59.whl (27 kB)\n" in log.read_text()
-    assert error in log.read_text()
-    assert ("-m compileall" in log.read_text()) == (status == 0)
-    if status:
-        assert done.stderr.startswith(f"{error}\nerror: pip failed; its output is in {log}.")
-        assert "Then run make again" in done.stderr
-    else:
-        assert done.stderr == ""
+    assert done.stdout.startswith(f"==> Setting up {tmp_path / 'venv'} with Python 3.11\npython -m pip install ")
+    assert bool(done.returncode) == bool(status)
+    assert ("-m compileall" in done.stdout) == (status == 0)
+    assert ("Then run make again" in done.stderr) == (status != 0)
 
 
 def test_untested_python_version_installs_without_constraints(tmp_path: Path) -> None:
     """The pins of an older Python may have no wheels for it."""
-    executable(tmp_path / "venv/bin/python", PIP.format(packages="a", error="", status=0).replace("3.11", "3.99"))
+    executable(tmp_path / "venv/bin/python", PIP.format(version="3.99", status=0))
     done = set_up(tmp_path, "exit 1")
     assert done.returncode == 0
     assert "untested on Python 3.99" in done.stderr
-    assert "--constraint" not in (tmp_path / "venv/pip.log").read_text()
+    assert "-m pip install" in done.stdout
+    assert "--constraint" not in done.stdout
 
 
 def test_moved_clone_rebuilds_its_environments(tmp_path: Path) -> None:
@@ -161,9 +143,12 @@ def test_make_up_passes_its_arguments(tmp_path: Path) -> None:
     assert (make.returncode, output, errors) == (0, "up --nodes 1 --storage memory\n", "")
 
 
-@pytest.mark.parametrize(("status", "options"), [(0, [" --gate", " --rest"]), (1, [" --gate"])])
+CHECK = ["run -e py315-quick --", "run -m check --notest", "run-parallel --parallel 2 --parallel-live -m check"]
+
+
+@pytest.mark.parametrize(("status", "commands"), [(0, CHECK), (1, CHECK[:1])])
 def test_make_check_runs_the_quick_suite_before_the_remaining_tests(
-    tmp_path: Path, status: int, options: list[str]
+    tmp_path: Path, status: int, commands: list[str]
 ) -> None:
     """`make check` stops if the quick suite fails, and ARGS cannot replace that suite."""
     venv = tmp_path / "venv"
@@ -171,7 +156,7 @@ def test_make_check_runs_the_quick_suite_before_the_remaining_tests(
     (venv / ".tox-installed").touch()
     (venv / ".location").write_text(str(ROOT))
     done = subprocess.run(
-        ["make", "check", "ARGS=lint", f"VENV={venv}"],
+        ["make", "--silent", "check", "ARGS=lint", f"VENV={venv}"],
         cwd=ROOT,
         env={key: value for key, value in os.environ.items() if not key.startswith("MAKE")},
         capture_output=True,
@@ -179,7 +164,7 @@ def test_make_check_runs_the_quick_suite_before_the_remaining_tests(
         check=False,
     )
     assert bool(done.returncode) == bool(status)
-    assert done.stdout.splitlines() == [f"python -m tools.testing.matrix{each}" for each in options]
+    assert done.stdout.splitlines() == [f"python -m tox {each}" for each in commands]
 
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])

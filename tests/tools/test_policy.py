@@ -1,10 +1,8 @@
-"""The rules of conftest.py work. Each test runs a small pytest session under them, in a separate process."""
+"""The plugins of conftest.py work. Each test runs a small pytest session under them, in a separate process."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,25 +18,18 @@ class Session:
 
     def __init__(self, pytester: pytest.Pytester) -> None:
         self.pytester = pytester
-        self.report_path = pytester.path / "report.json"
-        pytester.makeini(f"[pytest]\npythonpath = {ROOT}\naddopts = --import-mode=importlib\n")
+        pytester.makeini(f"[pytest]\npythonpath = {ROOT}\naddopts = --import-mode=importlib -rs\nmarkers = needs")
         pytester.makeconftest((ROOT / "conftest.py").read_text())
 
     def run(self, source: str, *options: str) -> pytest.RunResult:
         self.pytester.makepyfile(test_it=source)
         return self.pytester.runpytest_subprocess("-p", "no:cacheprovider", *options)
 
-    def report(self) -> dict[str, Any]:
-        return dict(json.loads(self.report_path.read_text()))
-
 
 @pytest.fixture
 def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Session:
-    """A session that writes a report."""
-    made = Session(pytester)
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
-    monkeypatch.setenv("TEST_REPORT", str(made.report_path))
-    return made
+    return Session(pytester)
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
@@ -56,14 +47,13 @@ def test_skip_without_a_needs_marker_fails_the_run(session: Session, source: str
     result = session.run(source + "\ndef test_ok(): pass", *options)
     assert result.ret != 0
     assert "test_it.py" in result.stdout.str().partition("not permitted")[2]
-    assert session.report()["failed"] >= 1
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
 def test_skip_caused_by_a_needs_marker_is_reported_and_does_not_fail_the_run(
     session: Session, options: tuple[str, ...]
 ) -> None:
-    """A test may be skipped for a listed need, and the report gives the reason."""
+    """A test may be skipped for a listed need, and the summary gives the reason."""
     source = """
         import pytest, shutil, tools.testing.needs
         tools.testing.needs.shutil.which = lambda name: None
@@ -75,9 +65,8 @@ def test_skip_caused_by_a_needs_marker_is_reported_and_does_not_fail_the_run(
     """
     result = session.run(source, *options)
     assert result.ret == 0
-    report = session.report()
-    assert (report["passed"], report["failed"], report["skipped"]) == (1, 0, 1)
-    assert report["skips"] == {MACHINE["etcd"].reason: 1}
+    result.assert_outcomes(passed=1, skipped=1)
+    assert MACHINE["etcd"].reason in result.stdout.str()
 
 
 def test_unknown_name_in_a_needs_marker_is_an_error(session: Session) -> None:
@@ -106,17 +95,9 @@ def test_leaked_process_fails_the_run(
     result.stdout.fnmatch_lines(["*left running by a test: process *time.sleep(321)*"])
 
 
-def test_deselected_tests_are_reported(session: Session) -> None:
-    """`make test` can detect a test that no environment runs."""
-    result = session.run("def test_a(): pass\ndef test_b(): pass", "-k", "test_a", "-n", "1")
-    assert result.ret == 0
-    assert session.report()["ran"] == ["test_it.py::test_a"]
-    assert session.report()["deselected"] == ["test_it.py::test_b"]
-
-
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
 def test_failure_report_includes_node_logs(session: Session, options: tuple[str, ...]) -> None:
-    """The nodes' logs are in the output and in the report that `make test` prints last, when the folder is gone."""
+    """The nodes' logs are in the output, because their folder may be gone by then."""
     source = """
         def test_a(tmp_path):
             (tmp_path / "node1").mkdir()
@@ -125,8 +106,4 @@ def test_failure_report_includes_node_logs(session: Session, options: tuple[str,
     """
     result = session.run(source, *options)
     result.stdout.fnmatch_lines(["*end of node1/output.log*", "line 70", "line 99"])
-    (failure,) = session.report()["failures"].items()
-    assert failure[0] == "test_it.py::test_a"
-    assert "assert 'this' == 'that'" in failure[1]
-    assert failure[1].endswith("line 99")
-    assert "line 69" not in failure[1]
+    assert "line 69" not in result.stdout.str()

@@ -44,7 +44,7 @@ def test_optional_build_failure_only_warns(
 def test_required_build_failure_is_fatal(
     binary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`make sidecar` and `make test` stop at a failed build."""
+    """`make sidecar` and `make check` stop at a failed build."""
     assert run(monkeypatch) == 1
     assert capsys.readouterr().err == "error: no Go\n"
     assert not binary.exists()

@@ -1,1 +1,1 @@
-"""Test runners for `make check` (the gate), `make matrix` (all environments) and `make soak` (long fault tests)."""
+"""The plugins that conftest.py loads into pytest, `make soak`, and helpers of the tests."""

@@ -24,7 +24,7 @@ from tools import sidecar
 from tools.go.programs import DownloadError
 from tools.testing.interpreters import find_conda
 
-__all__ = ["MACHINE", "PLUGINS", "Need", "PluginUnderTest", "missing", "postgresql_programs"]
+__all__ = ["MACHINE", "Need", "missing", "postgresql_programs"]
 
 
 class Need(NamedTuple):
@@ -32,13 +32,6 @@ class Need(NamedTuple):
 
     reason: str
     present: Callable[[], bool]
-
-
-class PluginUnderTest(NamedTuple):
-    """A plugin of this repository. `modules` are its package and the libraries that only it needs."""
-
-    directory: str
-    modules: tuple[str, ...]
 
 
 def _runs(*command: str) -> bool:
@@ -134,23 +127,6 @@ MACHINE: Mapping[str, Need] = {
     "kubernetes": Need(
         "needs kube-apiserver and kubectl", lambda: all(map(shutil.which, ("kube-apiserver", "kubectl")))
     ),
-}
-
-PLUGINS: Mapping[str, PluginUnderTest] = {
-    "pysyncobj": PluginUnderTest("plugins/consensus_pysyncobj", ("raftkv_consensus_pysyncobj", "pysyncobj")),
-    "sidecar": PluginUnderTest("plugins/consensus_sidecar_grpc", ("raftkv_consensus_sidecar_grpc", "grpc")),
-    "lmdb": PluginUnderTest("plugins/storage_lmdb", ("raftkv_storage_lmdb", "lmdb")),
-    "http": PluginUnderTest(
-        "plugins/transport_http_falcon",
-        ("raftkv_transport_http_falcon", "falcon", "gunicorn", "httptools"),
-    ),
-    "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
-    "memory": PluginUnderTest("plugins/storage_memory", ("raftkv_storage_memory",)),
-    "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
-    "console": PluginUnderTest("plugins/console", ("raftkv_console",)),
-    "jwt": PluginUnderTest("plugins/auth_jwt", ("raftkv_auth_jwt", "jwt")),
-    "backup": PluginUnderTest("plugins/backup", ("raftkv_backup", "obstore", "pyrage", "zstandard")),
-    "schema": PluginUnderTest("plugins/check_schema", ("raftkv_check_schema", "jsonschema_rs")),
 }
 
 

@@ -20,9 +20,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from tools.testing.interpreters import find_interpreters
-from tools.testing.matrix import Tox, installer_options
-
 __all__ = ["runs"]
 
 ENGINES = ("pysyncobj", "sidecar")
@@ -86,12 +83,11 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
 
 def main() -> int:
     wanted = list(runs(sys.argv[1:]))
-    tox = Tox(find_interpreters(os.environ), installer_options())
     signal.signal(signal.SIGINT, lambda _signal, _frame: None)  # the run gets Ctrl-C from the terminal, and fails
     patient = ["--override", f"testenv:robustness.suicide_timeout={REPORTED_S}"]
     for each in wanted:
-        command = [sys.executable, "-m", "tox", "run", "--quiet", *tox.options, *patient, *each]
-        if code := subprocess.run(command, env=tox.environ, check=False).returncode:  # noqa: S603 - our own command line
+        command = [sys.executable, "-m", "tox", "run", *patient, *each]
+        if code := subprocess.run(command, check=False).returncode:  # noqa: S603 - our own command line
             return code
     return 0
 

@@ -151,6 +151,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests in a class's `long_tests`, as an inherited test cannot be decorated."""
+    if item.name in getattr(getattr(item, "cls", None), "long_tests", ()):
+        item.add_marker("long")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """If a suite is selected, deselect the other tests, unless their full id is an argument.
 

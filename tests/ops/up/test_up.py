@@ -31,7 +31,6 @@ from raftkv_testing.registry import registry_of
 from tests.server.process.import_counter import COUNTS_IMPORTS
 from tests.support.commands import RAFTKV, raftkv
 from tests.support.screen import Screen
-from tools.testing.needs import PLUGINS
 
 
 class Up:
@@ -89,11 +88,18 @@ def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
         shutil.rmtree(Path(recorded.read_text().strip()).parent)
 
 
+PLUGIN_LIBRARIES = (
+    *("pysyncobj", "grpc", "lmdb", "falcon", "gunicorn", "httptools", "hpack"),
+    *("jwt", "obstore", "pyrage", "zstandard", "jsonschema_rs"),
+)
+
+
 @pytest.fixture
 def core_alone(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Hide all transports, replicated engines and plugin libraries."""
     libraries = tmp_path_factory.mktemp("libraries")
-    for module in {module for name in PLUGINS.keys() - {"memory", "solo"} for module in PLUGINS[name].modules}:
+    plugins = {package.name for package in Path(__file__).parents[3].glob("plugins/*/raftkv_*")}
+    for module in (plugins - {"raftkv_storage_memory", "raftkv_consensus_solo"}).union(PLUGIN_LIBRARIES):
         (libraries / f"{module}.py").write_text("raise ModuleNotFoundError('not for the core', name=__name__)\n")
     monkeypatch.setenv("PYTHONPATH", str(libraries))
     registry = Registry.discover()

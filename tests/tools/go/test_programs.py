@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import io
 import os
 import shutil
 import subprocess
@@ -16,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from tools import progress
 from tools.go import programs as go_programs
 from tools.go.programs import GoProgram, build, built_path, find_go, run_go
 
@@ -103,90 +101,36 @@ def test_build_error_includes_compiler_output(program: GoProgram) -> None:
 @pytest.mark.needs("go")
 def test_concurrent_callers_share_one_build(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     """If three nodes start on one machine, one builds, and the others wait and use its program."""
-    builds, everybody, lock = [], Barrier(3), fcntl.flock
+    builds, everybody, lock, compile_program = [], Barrier(3), fcntl.flock, go_programs._compile
 
-    def counted(*arguments: Any, **options: Any) -> str:
+    def counted(*arguments: Any) -> None:
         builds.append(arguments)
-        return run_go(*arguments, **options)
+        compile_program(*arguments)
 
     def together(file: Any, how: int) -> None:
-        everybody.wait(60)
+        if how & fcntl.LOCK_NB:
+            everybody.wait(60)
         lock(file, how)
 
-    monkeypatch.setattr(go_programs, "run_go", counted)
+    monkeypatch.setattr(go_programs, "_compile", counted)
     monkeypatch.setattr(fcntl, "flock", together)
     with ThreadPoolExecutor(3) as nodes:
         assert len(set(nodes.map(build, [program] * 3))) == 1
     assert len(builds) == 1
 
 
-SLOW_GO = """#!/bin/sh
-[ "$1" != version ] || exec echo go version go1.25.0 linux/amd64
-for step in "go: downloading example.org/raft v1.2" example.org/raft/log; do
-    echo "$step" >&2
-    while [ ! -e "{folder}/${{step##*/}}" ]; do sleep 0.02; done
-done
-while [ "$1" != -o ]; do shift; done
-echo "an empty program" >"$2"
-"""
-
-
-class Onlooker(io.StringIO):
-    """Lets the fake Go continue once its progress was shown."""
-
-    def __init__(self, folder: Path, *, is_terminal: bool) -> None:
-        super().__init__()
-        self._folder = folder
-        self.isatty = lambda: is_terminal  # type: ignore[method-assign]
-
-    def write(self, text: str) -> int:
-        for step in ("downloading module 1, example.org/raft v1.2", "compiling package 1, example.org/raft/log"):
-            if f": {step}" in text:
-                (self._folder / step.rpartition("/")[2]).touch()
-        return super().write(text)
-
-
-@pytest.mark.parametrize("is_terminal", [True, False])
-def test_build_shows_progress(
-    program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_terminal: bool
-) -> None:
-    """Progress shows the current module or package: in one line on a terminal, otherwise in a line now and then."""
-    go = tmp_path / "go"
-    go.write_text(SLOW_GO.format(folder=tmp_path))
-    go.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setenv("COLUMNS", "100")
-    monkeypatch.setattr(progress, "LOG_INTERVAL_S", 0.02)
-    monkeypatch.setattr("sys.stderr", Onlooker(tmp_path, is_terminal=is_terminal))
-    assert build(program).exists()
-    first, *rest, _end = sys.stderr.getvalue().split("\n")  # type: ignore[attr-defined]
-    assert "==> Building example with go1.25.0" in first
-    assert "Built example in" in rest[-1]
-    assert (len(rest) == 1) == is_terminal
-
-
 @pytest.mark.needs("go")
-def test_missing_modules_are_listed_before_the_build(
-    program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_build_is_announced_and_shows_the_progress_of_go(
+    program: GoProgram, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Before Go builds, the user has read which modules the cache lacks and where they come from."""
-    required = "require example.org/Cached v1.0.0\nrequire (\n\texample.org/absent v1.2.0 // indirect\n)\n"
-    (program.module / "go.mod").write_text(f"module example\n\ngo 1.21\n{required}")
-    (tmp_path / "cache/example.org/!cached@v1.0.0").mkdir(parents=True)
-    monkeypatch.setenv("GOMODCACHE", str(tmp_path / "cache"))
-    monkeypatch.setenv("GOPROXY", "http://me:sesame@127.0.0.1:1")
-
-    def until_the_build(go: Any, arguments: list[str], module: Path, **options: Any) -> str:
-        if arguments[0] == "build":
-            raise InterruptedError
-        return run_go(go, arguments, module, **options)
-
-    monkeypatch.setattr(go_programs, "run_go", until_the_build)
-    with pytest.raises(InterruptedError):
+    """One line says what is built, and Go lists the packages. Standard output stays free for the caller."""
+    (program.module / "main.go").write_text("package main\n\nfunc main() { nonsense }\n")
+    with pytest.raises(RuntimeError):
         build(program)
-    assert capsys.readouterr().err.endswith(
-        "from http://127.0.0.1:1; go.sum has their checksums:\n    example.org/absent\n"
-    )
+    output, errors = capfd.readouterr()
+    assert output == ""
+    assert errors.startswith("==> Building example with go1.")
+    assert "\nexample\n" in errors
 
 
 def test_system_go_is_preferred_to_the_go_from_a_wheel(

@@ -49,7 +49,7 @@ def test_interpreters_are_sorted_and_deduplicated(tmp_path: Path) -> None:
 
 
 def test_missing_python_version_is_downloaded_once(tmp_path: Path) -> None:
-    """The gate does not find the downloaded Python afterwards, so the gate is unchanged on this machine."""
+    """A second call uses the cache. The download does not count as installed, so it changes no other run."""
     environ = {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)}
     with pytest.raises(RuntimeError, match="install it, or micromamba"):
         fetch_interpreter((3, 14), environ)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tools.testing import suites
-from tools.testing.needs import PLUGINS
 from tools.testing.suites import QUICK, ROOT, VERSION_SENSITIVE, suite_of
 
 TESTS = "import pytest\ndef test_{0}(): pass\n@pytest.mark.long\ndef test_{0}_slowly(): assert False"
@@ -15,7 +14,7 @@ def test_quick_suite_lists_existing_files_from_every_package_and_plugin() -> Non
     """A renamed file or a new plugin cannot drop out of `make test`."""
     assert [each for patterns in QUICK.values() for each in patterns if not any(ROOT.glob(each))] == []
     packages = ["tests/core", "tests/server", "tests/client", "tests/ops"]
-    for folder in [*packages, *(plugin.directory for plugin in PLUGINS.values())]:
+    for folder in [*packages, *ROOT.glob("plugins/*/tests")]:
         assert "quick" in map(suite_of, (ROOT / folder).rglob("test_*.py")), folder
 
 
