@@ -11,18 +11,26 @@ exclude each other.
 
     claims.py   claim, hold, release, read
     layout.py   names, keys and values, and the command that makes a claim
-    waiting.py  waiting until older claims are gone
+    queue.py    a queue in memory, and which of its claims are granted
+    waiting.py  one watched queue for all waiters of a lock
+    wakeups.py  the sorted futures of those waiters
 """
 
-from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held, claims_in
+from raftkv_server.locks.claims import Claims, Held, claims_in
 from raftkv_server.locks.layout import Claim, HolderInfo, escape_name, holding, listed_claims, name_of, put_and_list
+from raftkv_server.locks.queue import CLAIMS_MAX, ClaimQueue, Rank, Terms
+from raftkv_server.locks.waiting import LockQueues
 
 __all__ = [
     "CLAIMS_MAX",
     "Claim",
+    "ClaimQueue",
     "Claims",
     "Held",
     "HolderInfo",
+    "LockQueues",
+    "Rank",
+    "Terms",
     "claims_in",
     "escape_name",
     "holding",

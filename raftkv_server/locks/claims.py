@@ -17,30 +17,20 @@ from raftkv_core.commands import Operator, Outcome, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.typed.keys import CLAIM_BYTES_MAX
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, Refused, RequestError, Unavailable
-from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
-from raftkv_server.locks.layout import (
-    LEASE_DIGITS_MAX,
-    Claim,
-    HolderInfo,
-    claim_of,
-    end_of,
-    holding,
-    listed_claims,
-    prefix_of,
-    put_and_list,
-)
-from raftkv_server.locks.waiting import ClaimWatcher, Waiter
+from raftkv_server.locks.layout import LEASE_DIGITS_MAX, Claim, HolderInfo, end_of, holding, prefix_of, put_and_list
+from raftkv_server.locks.queue import CLAIMS_MAX, ClaimQueue, QueueTooLong, rank_of, terms_of
+from raftkv_server.locks.waiting import LockQueues
 
-__all__ = ["CLAIMS_MAX", "Claims", "Held", "claims_in"]
+__all__ = ["Claims", "Held", "claims_in"]
 
 KEEPALIVES_PER_TTL: Final = 3
 """How many times per TTL a waiter's lease is renewed."""
 RETRY_INTERVAL_S: Final = 0.5
 """Delay before trying again to remove an abandoned claim."""
-CLAIMS_MAX: Final = 10_000
-"""Maximum number of holders and waiters of one lock."""
+FIRST_PAGE_CLAIMS: Final = 64
+"""How many claims a request reads for itself. It takes a longer queue from the copy that all requests share."""
 
 Guarding = Callable[[Literal["read", "write"], bytes, bytes], contextlib.AbstractContextManager[None]]
 """Returns a context manager that raises if the caller lacks, or loses, a permission on a key range."""
@@ -67,14 +57,13 @@ class Claims:
         self._guard: Guarding = lambda _right, _start, _end: contextlib.nullcontext()
         self._refresh_permissions: Callable[[], Awaitable[None]] | None = None
         self._kind = kind
-        self._watcher = ClaimWatcher(store, kind + b"/", kind + b"0")
+        self._queues = LockQueues(store)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._pending_reads: dict[bytes, asyncio.Future[tuple[list[Claim], int]]] = {}
 
     def of_caller(
         self, store: Store, guard: Guarding, update_rights: Callable[[], Awaitable[None]] | None = None
     ) -> Claims:
-        """Return a copy that acts with one caller's permissions, and shares its watch with all other callers.
+        """Return a copy that acts with one caller's permissions, and shares its queues with all other callers.
 
         `update_rights` runs after a shared read, so that `guard` checks permissions that are as recent as the data.
         """
@@ -91,8 +80,7 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         with self._guard("read", prefix, end_of(prefix)):
-            claims, _revision = await self._read(prefix, store=self._store)
-        return claims
+            return claims_in(prefix, await _read_page(self._store, prefix, CLAIMS_MAX))
 
     async def claim(
         self,
@@ -135,22 +123,18 @@ class Claims:
         put = asyncio.ensure_future(self._store.propose(put_and_list(put_claim, prefix)))
 
         try:
-            with self._watcher.register_waiter(prefix) as waiter:
-                # The put must outlive a cancellation, because the cleanup below needs its outcome.
-                outcome = await asyncio.shield(put)
-                claim, queue, revision = await self._find_claim(prefix, key, lease, own_info, outcome)
-                # The token is the claim's creation revision. From now on, only older claims concern the waiter.
-                waiter.token = claim.token
-                with permission_guard:
-                    if _count_blockers(queue, claim):
-                        await self._wait_until_granted(
-                            name, claim, queue, revision, waiter, deadline=deadline, ttl_ms=ttl_ms
-                        )
-                        # Storing the time of acquisition also proves that the claim has survived the wait.
-                        claim = await self._record_holder(claim, claim.who)
-                    # Make stale reads on this node wait for this revision, so that they see earlier holders' writes.
-                    await self._unrestricted_store.raise_floor(claim.token)
-                return claim
+            # The put must outlive a cancellation, because the cleanup below needs its outcome.
+            outcome = await asyncio.shield(put)
+            claim, queue = await self._find_claim(prefix, key, lease, own_info, outcome)
+            with permission_guard:
+                granted_at = queue.revision
+                if _must_wait(queue, claim):
+                    granted_at = await self._wait_until_granted(name, claim, queue, deadline=deadline, ttl_ms=ttl_ms)
+                    # Storing the time of acquisition also proves that the claim has survived the wait.
+                    claim = await self._record_holder(claim, claim.who)
+                # Make stale reads on this node wait for this revision, so that they see earlier holders' writes.
+                await self._unrestricted_store.raise_floor(granted_at)
+            return claim
         except BaseException as error:
             if not comes_back(error):
                 self._spawn(self._remove_abandoned_claim(key, own_info.request, ttl_ms, put))
@@ -169,15 +153,12 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        with self._guard("read", prefix, end_of(prefix)), self._watcher.register_waiter(prefix, token) as waiter:
-            claims, revision = await self._read(prefix, store=self._store)
-            while _first_token(claims) == token:
-                since = self._watcher.ensure_watching(revision)
-                # If the watch began after the read, it may have missed a change, so read again at once.
-                is_read_current = since <= revision
-                if is_read_current and not await self._wait_until(until, waiter.changes(revision)):
-                    break
-                claims, revision = await self._read_shared(prefix, max(since, revision))
+        with self._guard("read", prefix, end_of(prefix)):
+            queue = await self._read_queue(self._store, prefix)
+            if queue.first_token == token:
+                queue = await self._wait_for_new_holder(queue, token, until)
+            queue.check_keys()
+            claims = [*queue.claims]
             if self._refresh_permissions is not None:
                 await self._refresh_permissions()
             return claims
@@ -190,7 +171,7 @@ class Claims:
         A retry, whose `lease` is already in the lock's queue, passes even if the lock is held, so that it can go on.
         """
         try:
-            claims, _revision = await self._read(prefix, store=self._store)
+            queue = await self._read_queue(self._store, prefix)
         except Overloaded:
             # A rate limit must not stop a retry that may already hold the lock, so read its key without the limit.
             if lease is None:
@@ -200,14 +181,18 @@ class Claims:
                 raise
             return
 
-        _check_holder_count(who, claims)
-        if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
-            raise _held_error(name, holding(claims))
+        _check_holder_count(who, queue)
+        is_retry = lease is not None and queue.get(prefix + b"%x" % lease) is not None
+        if queue.is_blocked(terms_of(who)) and not is_retry:
+            error = _held_error(name, queue)
+            if self._refresh_permissions is not None:
+                await self._refresh_permissions()
+            raise error
 
     async def _find_claim(
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
-    ) -> tuple[Claim, list[Claim], int]:
-        """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
+    ) -> tuple[Claim, ClaimQueue]:
+        """Return the caller's entry in the lock's queue after its put, and that queue."""
         if outcome.status == Status.LEASE_EXISTS:
             # This is a retry, which continues the claim that an earlier request left.
             await self._check_retry(key, lease)
@@ -216,15 +201,18 @@ class Claims:
             if not renewal.payload[0]:
                 raise _claim_lost_error()
 
-            claims, revision = await self._read(prefix)
-            earlier_claim = claims[_queue_position(claims, key)]
-            return await self._record_holder(earlier_claim, who), claims, revision
+            queue = await self._read_queue(self._unrestricted_store, prefix)
+            earlier_claim = queue.get(key)
+            if earlier_claim is None:
+                raise _claim_lost_error()
+            claim = await self._record_holder(earlier_claim, who)
+        else:
+            claim = Claim(key, lease, raise_for_status(outcome).revision, who)
+            queue = await self._queues.read_after_put(prefix, outcome)
+            queue.check_keys()
 
-        claim = Claim(key, lease, raise_for_status(outcome).revision, who)
-        rows = listed_claims(outcome)
-        if rows is None:
-            return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
-        return claim, _claims_of(prefix, rows), claim.token
+        queue.check_length(rank_of(claim))
+        return claim, queue
 
     async def _check_retry(self, key: bytes, lease: int) -> None:
         """Raise Refused if the existing `lease` was created for something other than the lock key `key`."""
@@ -241,45 +229,35 @@ class Claims:
             )
 
     async def _wait_until_granted(
-        self,
-        name: str,
-        claim: Claim,
-        queue: list[Claim],
-        revision: int,
-        waiter: Waiter,
-        *,
-        deadline: float,
-        ttl_ms: int,
-    ) -> None:
-        """Wait until nobody ahead of `claim` in the queue of lock `name` blocks it. Raises Held at `deadline`.
+        self, name: str, claim: Claim, queue: ClaimQueue, *, deadline: float, ttl_ms: int
+    ) -> int:
+        """Wait until no older claim in the `queue` of lock `name` blocks `claim`, and return that queue's revision.
 
-        `queue` lists the lock's holders and waiters as of `revision`. It is kept current without further reads: one
-        watch, which all waiting tasks share, tells this task's `waiter` about each entry that is deleted.
+        Raises Held at `deadline`.
         """
         # The claim expires after `ttl_ms` unless its lease is renewed. This task ends only if renewing has failed.
         lease_renewal = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
-            while not lease_renewal.done():
-                watch_start_revision = self._watcher.ensure_watching(revision)
-                if watch_start_revision > revision:
-                    # The watch began after the queue was read, and may have missed a release. Read the queue again.
-                    prefix = prefix_of(self._kind, name)
-                    queue, revision = await self._read(prefix, level="stale", min_revision=watch_start_revision)
-                    continue
-
-                queue = waiter.drop_deleted(queue)
-                blocker_count = _count_blockers(queue, claim)
-                if not blocker_count:
-                    return
-
-                enough_deletions = waiter.changes(after=revision, count=blocker_count)
-                has_timed_out = not await self._wait_until(deadline, enough_deletions, lease_renewal)
-                if has_timed_out:
-                    raise _timed_out_error(name, queue, waiter)
-
-            raise _claim_lost_error()
+            with self._queues.follow(queue) as followed:
+                while _must_wait(followed.queue, claim):
+                    with followed.wake_when_unblocked(terms_of(claim.who), rank_of(claim)) as wakeup:
+                        has_timed_out = not await self._wait_until(deadline, wakeup, lease_renewal)
+                    if has_timed_out:
+                        raise _held_error(name, followed.queue)
+                    if lease_renewal.done():
+                        raise _claim_lost_error()
+                return followed.queue.revision
         finally:
             lease_renewal.cancel()
+
+    async def _wait_for_new_holder(self, queue: ClaimQueue, token: int, until: float) -> ClaimQueue:
+        """Return `queue` once its first token differs from `token`, or else at the event loop time `until`."""
+        with self._queues.follow(queue) as followed:
+            while followed.queue.first_token == token:
+                with followed.wake_on_new_holder() as wakeup:
+                    if not await self._wait_until(until, wakeup):
+                        break
+            return followed.queue
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
         """Wait until one of the `awaited` futures is done, at most until the event loop time `until`.
@@ -312,44 +290,15 @@ class Claims:
             raise _claim_lost_error()
         return claim._replace(who=recorded)
 
-    async def _read(
-        self,
-        prefix: bytes,
-        *,
-        level: Level = "linearizable",
-        min_revision: int | None = None,
-        store: Store | None = None,
-    ) -> tuple[list[Claim], int]:
-        """Read a lock's queue and its revision.
+    async def _read_queue(self, store: Store, prefix: bytes) -> ClaimQueue:
+        """Return a lock's queue, with all changes that were acknowledged before this call.
 
-        Callers share reads, so a separate guard checks each caller's permission. The first read of a request goes
-        through the caller's own `store`, which counts it against the rate limit.
+        Only the first page is read from `store`, which may count it against the caller's rate limit. Raises Refused
+        if an unrelated key is under `prefix`.
         """
-        bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
-        found = await (store or self._unrestricted_store).range(
-            prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
-        )
-        return claims_in(prefix, found), found.info.revision
-
-    async def _read_shared(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
-        """Read a lock's queue from this node, at `revision` or later.
-
-        All observers of the same change share one read. Waiters for the lock seldom read, and do so on their own.
-        """
-
-        async def read() -> tuple[list[Claim], int]:
-            try:
-                return await self._read(prefix, level="stale", min_revision=revision)
-            finally:
-                del self._pending_reads[prefix]
-
-        while True:
-            if prefix not in self._pending_reads:
-                self._pending_reads[prefix] = asyncio.ensure_future(read())
-            claims, seen = await asyncio.shield(self._pending_reads[prefix])
-            # A shared read that began for an older revision may be too old, and is then repeated.
-            if seen >= revision:
-                return claims, seen
+        queue = await self._queues.complete(prefix, await _read_page(store, prefix, FIRST_PAGE_CLAIMS))
+        queue.check_keys()
+        return queue
 
     async def _keep_alive(self, lease: int, ttl_ms: int) -> None:
         """Keep renewing a waiter's lease.
@@ -411,50 +360,29 @@ def claims_in(prefix: bytes, page: Range) -> list[Claim]:
     Raises Overloaded if `page` is truncated, and Refused if a key below `prefix` is not a valid lock key.
     """
     if page.more:
-        raise Overloaded(
-            f"this lock has over {CLAIMS_MAX} holders and waiters, or their keys are too large; retry later, or "
-            f"delete keys below {prefix.decode(errors='backslashreplace')!r}"
-        )
-    return _claims_of(prefix, page.rows)
+        raise QueueTooLong(prefix)
+    queue = ClaimQueue(prefix, page.rows, page.info.revision)
+    queue.check_keys()
+    return queue.claims
 
 
-def _claims_of(prefix: bytes, rows: list[tuple[bytes, Record]]) -> list[Claim]:
-    """Decode a lock's keys into its queue of holders and waiters, oldest first."""
-    return sorted((claim_of(prefix, key, record) for key, record in rows), key=lambda claim: claim.token)
+async def _read_page(store: Store, prefix: bytes, limit: int) -> Range:
+    """Read up to `limit` keys of a lock, or fewer if they are larger than claims should be."""
+    bytes_max = limit * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
+    return await store.range(prefix, end_of(prefix), limit=limit, bytes_max=bytes_max)
 
 
-def _first_token(claims: list[Claim]) -> int:
-    """Return the fencing token of the lock's oldest holder; 0 if the lock is free."""
-    return claims[0].token if claims else 0
+def _must_wait(queue: ClaimQueue, claim: Claim) -> bool:
+    """Return whether older claims block `claim`. Raises if it was removed, or disagrees on a semaphore's size."""
+    if rank_of(claim) not in queue:
+        raise _claim_lost_error()
+    _check_holder_count(claim.who, queue)
+    return queue.is_blocked(terms_of(claim.who), rank_of(claim))
 
 
-def _queue_position(claims: list[Claim], key: bytes) -> int:
-    for position, claim in enumerate(claims):
-        if claim.key == key:
-            return position
-    raise _claim_lost_error()
-
-
-def _count_blockers(claims: list[Claim], claim: Claim) -> int:
-    """Return how many earlier entries must leave the lock's queue before `claim` is granted."""
-    position = _queue_position(claims, claim.key)
-    _check_holder_count(claim.who, claims)
-    return _blocking_claims(claim.who, claims[:position])
-
-
-def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
-    """Return how many of the `older` queue entries must leave before `who` gets the lock.
-
-    A request for a shared lock also waits for older exclusive requests that are still queued, so readers cannot
-    starve a writer.
-    """
-    if who.shared:
-        return sum(not claim.who.shared for claim in older)
-    return max(0, len(older) - who.holders + 1)
-
-
-def _check_holder_count(who: HolderInfo, claims: list[Claim]) -> None:
+def _check_holder_count(who: HolderInfo, queue: ClaimQueue) -> None:
     """Raise Held if `who` specifies another semaphore size than the queue, which could admit too many holders."""
+    claims = queue.claims
     if claims and claims[0].who.holders != who.holders:
         raise Held(
             f"this lock currently allows {claims[0].who.holders} holders, not {who.holders}: use that number",
@@ -463,16 +391,11 @@ def _check_holder_count(who: HolderInfo, claims: list[Claim]) -> None:
         )
 
 
-def _held_error(name: str, by: list[Claim]) -> Held:
-    who = by[0].who
+def _held_error(name: str, queue: ClaimQueue) -> Held:
+    who = queue.claims[0].who
     at = f" at {who.address}" if who.address else ""
-    return Held(f"{name!r} is held by {who.holder or 'another client'}{at}; retry, or wait for it", by)
-
-
-def _timed_out_error(name: str, queue: list[Claim], waiter: Waiter) -> Held:
-    """Return the error for a wait that timed out, naming who in `queue` still holds the lock."""
-    # The error must name a holder, so it uses the older queue if all claims were deleted meanwhile.
-    return _held_error(name, holding(waiter.drop_deleted(queue) or queue))
+    message = f"{name!r} is held by {who.holder or 'another client'}{at}; retry, or wait for it"
+    return Held(message, holding(queue.claims))
 
 
 def _with_request_id(who: HolderInfo) -> HolderInfo:

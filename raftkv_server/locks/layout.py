@@ -21,12 +21,14 @@ from raftkv_core.limits import LONG_KEY_BYTES_MAX
 __all__ = [
     "Claim",
     "HolderInfo",
-    "claim_of",
+    "decode_claim",
     "end_of",
     "escape_name",
+    "foreign_key_error",
     "holding",
     "is_bare_claim",
     "is_claim",
+    "is_foreign_key",
     "listed_claims",
     "name_of",
     "prefix_of",
@@ -146,19 +148,21 @@ def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:
     return bool(who.request) and msgspec.json.encode(who) == value
 
 
-def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
-    """Decode a lock's holder or waiter from its key and record.
+def is_foreign_key(prefix: bytes, claim: Claim) -> bool:
+    """Return whether a key below a lock's prefix does not end with the id of its lease, as a claim does."""
+    return not claim.lease or claim.key[len(prefix) :] != b"%x" % claim.lease
 
-    Raises Refused if the key does not end with the id of its lease, because then the holder cannot be determined.
-    """
-    digits = key[len(prefix) :]
-    if not record.lease or digits != b"%x" % record.lease:
-        raise Refused(
-            f"the key {key.decode(errors='backslashreplace')!r} is under a lock's prefix but is not a lock key: it "
-            "does not end with the id of its lease. Delete it, then retry",
-            code="foreign_key",
-        )
 
+def foreign_key_error(key: bytes) -> Refused:
+    return Refused(
+        f"the key {key.decode(errors='backslashreplace')!r} is under a lock's prefix but is not a lock key: it "
+        "does not end with the id of its lease. Delete it, then retry",
+        code="foreign_key",
+    )
+
+
+def decode_claim(key: bytes, record: Record) -> Claim:
+    """Decode a lock's holder or waiter from its key and record. A value of another client becomes its name."""
     try:
         who = msgspec.json.decode(record.value, type=HolderInfo)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

@@ -1,144 +1,238 @@
-"""Lets any number of tasks wait for locks with a single watch.
+"""Lets any number of tasks wait for a lock with one copy of its queue, which one watch keeps current.
 
-Each waiter tracks the deletions of the keys ahead of it in the lock's queue, and wakes only when it may have acquired
-the lock. So releasing a lock or a semaphore slot wakes one waiter, however many there are, and that waiter need not
-read the queue again.
+    queue = await queues.read_after_put(prefix, outcome)
+    with queues.follow(queue) as followed:
+        while rank in followed.queue and followed.queue.is_blocked(terms, rank):
+            with followed.wake_when_unblocked(terms, rank) as wakeup:
+                await wakeup
+
+A release wakes only the tasks that it unblocks, and those tasks need not read the queue again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import sys
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Final
 
-from raftkv_core.errors import RaftkvError
-from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import Change
-from raftkv_server.locks.layout import Claim
+from raftkv_core.errors import Compacted, RaftkvError, Unavailable
+from raftkv_core.interfaces.transport import Range, Store
+from raftkv_core.limits import WIDE_BYTES_MAX
+from raftkv_core.values import Outcome
+from raftkv_server.locks.layout import Claim, end_of, listed_claims
+from raftkv_server.locks.queue import CLAIMS_MAX, ClaimQueue, QueueTooLong, Rank, Terms, rank_of
+from raftkv_server.locks.wakeups import Wakeups
 
-__all__ = ["ClaimWatcher", "Waiter"]
+__all__ = ["FollowedQueue", "LockQueues"]
 
-RETRY_INTERVAL_S = 0.2
-"""Delay before a failed watch is started again."""
+RETRY_INTERVAL_S: Final = 0.2
+"""Delay before a queue is read again after its watch has failed."""
+LINGER_S: Final = 1.0
+"""How long a queue stays followed after its last use. Otherwise each reader of a shared lock would read it all."""
+CATCH_UP_TIMEOUT_S: Final = 5.0
+FOLLOWED_BYTES_MAX: Final = 2 * WIDE_BYTES_MAX
+"""Limit on a queue's memory. It is above the limit of a read, so that a burst of refused claims fails no waiter."""
+NOT_READ: Final = -1
+"""The revision of a queue before its first read."""
 
 
-class Waiter:
-    """Tracks a lock's queue for one waiting task.
+class LockQueues:
+    """Follows the queue of each lock for which tasks of this process wait. Use it only on the event loop's thread.
 
-    It counts deletions of keys that were created at or before the revision `token`. If `token` is 0, it counts puts
-    instead.
+    It checks no permissions. The queues that it returns may change at each `await`, and callers must not change them.
     """
 
-    def __init__(self, token: int) -> None:
-        self.token = token
-        self._changed_keys: dict[bytes, int] = {}
-        """The revision of each key's newest change."""
-        self._awaited = 0
-        self._wakeup: asyncio.Future[None] | None = None
-
-    def drop_deleted(self, claims: list[Claim]) -> list[Claim]:
-        """Return `claims` without the lock keys that were deleted since the last call."""
-        ended = self._changed_keys
-        self._changed_keys = {}
-        return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
-
-    def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:
-        """Return a future that completes after `count` changes to the lock's queue since revision `after`.
-
-        `after` is the revision at which the caller read the queue. The future may also complete earlier.
-        """
-        self._changed_keys = {key: revision for key, revision in self._changed_keys.items() if revision > after}
-        self._awaited = count
-        self._wakeup = asyncio.get_running_loop().create_future()
-        self._wake_if_due()
-        return self._wakeup
-
-    def notify(self, change: Change) -> None:
-        """Count a change of the lock's queue if it concerns this waiter, and wake the waiter after enough of them."""
-        if change.record is not None:
-            counts = not self.token
-        else:
-            counts = change.previous is None or change.previous.create_revision <= self.token
-        if counts:
-            self._changed_keys[change.key] = change.revision
-            self._wake_if_due()
-
-    def wake(self) -> None:
-        self._awaited = 0
-        self._wake_if_due()
-
-    def _wake_if_due(self) -> None:
-        if self._wakeup is not None and not self._wakeup.done() and len(self._changed_keys) >= self._awaited:
-            self._wakeup.set_result(None)
-
-
-class ClaimWatcher:
-    """Shares one watch among all tasks that wait for locks.
-
-    Inside `with watcher.register_waiter(prefix) as waiter:`, read the lock's queue. Then, before each wait for
-    `waiter.changes(...)`, call `ensure_watching` to check that the read is recent enough.
-    """
-
-    def __init__(self, store: Store, start: bytes, end: bytes) -> None:
-        """Prepare to watch the lock keys with start <= key < end. The watch starts with `ensure_watching`."""
+    def __init__(self, store: Store, *, is_patient: bool = True) -> None:
+        """Follow queues in `store`. If the node fails, waiters keep waiting if `is_patient`, or else get its error."""
         self._store = store
-        self._start = start
-        self._end = end
-        self._waiters_by_lock: defaultdict[bytes, set[Waiter]] = defaultdict(set)
-        self._watching: asyncio.Task[None] | None = None
-        self._watch_start_revision = 0
-        """The revision after which the watch began, or resumed after a failure."""
+        self._is_patient = is_patient
+        self._followed: dict[bytes, FollowedQueue] = {}
 
-    @contextlib.contextmanager
-    def register_waiter(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
-        """Register a waiter for the lock at `prefix`. This starts no watch."""
-        waiter = Waiter(token)
-        self._waiters_by_lock[prefix].add(waiter)
+    async def read_after_put(self, prefix: bytes, outcome: Outcome) -> ClaimQueue:
+        """Return a lock's queue as of a successful `put_and_list` with this `outcome`, or later."""
+        rows = listed_claims(outcome)
+        if rows is not None:
+            return ClaimQueue(prefix, rows, outcome.revision)
+        with self._use(prefix) as followed:
+            return await followed.catch_up(outcome.revision)
+
+    async def complete(self, prefix: bytes, first_page: Range) -> ClaimQueue:
+        """Return a lock's whole queue as of the read of its `first_page`, or later."""
+        if not first_page.more:
+            return ClaimQueue(prefix, first_page.rows, first_page.info.revision)
+        with self._use(prefix) as followed:
+            # The read's revision need not have changed this lock, so its watch may never report that revision.
+            await self._store.progress()
+            return await followed.catch_up(first_page.info.revision)
+
+    @contextmanager
+    def follow(self, queue: ClaimQueue) -> Iterator[FollowedQueue]:
+        """Keep a lock's queue current during the block. It starts at least as new as `queue`."""
+        with self._use(queue.prefix) as followed:
+            followed.replace_if_newer(queue)
+            yield followed
+
+    def _use(self, prefix: bytes) -> AbstractContextManager[FollowedQueue]:
+        followed = self._followed.get(prefix)
+        if followed is None:
+            forget = partial(self._followed.pop, prefix)
+            followed = FollowedQueue(self._store, prefix, is_patient=self._is_patient, on_close=forget)
+            self._followed[prefix] = followed
+        return followed.use()
+
+
+class FollowedQueue:
+    """The queue of one lock, the task that keeps it current, and the tasks that wait for it to change.
+
+    After a wake-up, read `queue` and check the awaited condition again.
+    """
+
+    def __init__(self, store: Store, prefix: bytes, *, is_patient: bool, on_close: Callable[[], object]) -> None:
+        self._store = store
+        self._start = prefix
+        self._end = end_of(prefix)
+        self._is_patient = is_patient
+        self._on_close = on_close
+        self._queue = ClaimQueue(prefix, [], NOT_READ)
+        self._waiters: dict[Terms, Wakeups[Rank]] = {}
+        """The blocked claims. Among those with the same terms, an older claim is never unblocked later."""
+        self._readers: Wakeups[int] = Wakeups()
+        """The tasks in `catch_up`, by the revision that they need."""
+        self._observers: Wakeups[int] = Wakeups()
+        self._announced_token = 0
+        """The oldest holder's token when the observers were last woken."""
+        self._user_count = 0
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        self._error: Exception | None = None
+        self._task = asyncio.ensure_future(self._run())
+
+    @property
+    def queue(self) -> ClaimQueue:
+        """The newest known state of the queue. Raises the error that has ended the watch, if there is one."""
+        if self._error is not None:
+            # All waiters raise the same object, whose traceback would otherwise grow with each of them.
+            raise self._error.with_traceback(None)
+        return self._queue
+
+    @contextmanager
+    def use(self) -> Iterator[FollowedQueue]:
+        """Keep following the queue during the block, and for `LINGER_S` after the last such block."""
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        self._user_count += 1
         try:
-            yield waiter
+            yield self
         finally:
-            self._waiters_by_lock[prefix].discard(waiter)
-            if not self._waiters_by_lock[prefix]:
-                del self._waiters_by_lock[prefix]
-            if not self._waiters_by_lock and self._watching is not None:
-                self._watching.cancel()
-                self._watching = None
+            self._user_count -= 1
+            if not self._user_count and not self._is_closed:
+                self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self._close)
 
-    def ensure_watching(self, revision: int) -> int:
-        """Start the watch after `revision`, unless it is already running.
+    def wake_when_unblocked(self, terms: Terms, rank: Rank) -> AbstractContextManager[asyncio.Future[None]]:
+        """Provide a future that completes when the blocked claim at `rank` is unblocked or deleted."""
+        if terms not in self._waiters:
+            self._waiters[terms] = Wakeups()
+        return self._waiters[terms].register(rank)
 
-        Returns the revision after which waiters learn of all changes; a waiter whose read is older must repeat it.
-        """
-        if self._watching is None:
-            self._watch_start_revision = revision
-            self._watching = asyncio.ensure_future(self._watch(revision))
-        return self._watch_start_revision
+    def wake_on_new_holder(self) -> AbstractContextManager[asyncio.Future[None]]:
+        """Provide a future that completes when the queue's `first_token` changes."""
+        return self._observers.register(self._announced_token)
 
-    async def _watch(self, after: int) -> None:
-        """Watch all lock keys after revision `after`, and pass each change to the waiters of its lock."""
-        while True:
-            try:
-                async for page in self._store.watch(after, start=self._start, end=self._end):
-                    for change in page.changes:
-                        lock_prefix = change.key.rpartition(b"/")[0] + b"/"
-                        for waiter in self._waiters_by_lock.get(lock_prefix, ()):
-                            waiter.notify(change)
-            except RaftkvError:
-                # The watch fell behind, or the node or its storage was unavailable. Restart it from now.
-                after = self._watch_start_revision = await self._current_revision()
-                # Changes in between are lost, so every waiter must read its lock's queue again.
-                self._wake_all()
+    async def catch_up(self, revision: int) -> ClaimQueue:
+        """Return the queue once it has reached `revision`. Raises Unavailable if that takes too long."""
+        self._skip_quiet_revisions()
+        if self.queue.revision < revision:
+            with self._readers.register(revision) as wakeup:
+                await asyncio.wait([wakeup], timeout=CATCH_UP_TIMEOUT_S)
+        if self.queue.revision < revision:
+            raise Unavailable("this node could not read the lock's queue in time; retry, or use another node")
+        return self.queue
 
-    def _wake_all(self) -> None:
-        for waiters in self._waiters_by_lock.values():
-            for waiter in waiters:
-                waiter.wake()
+    def replace_if_newer(self, queue: ClaimQueue) -> None:
+        if queue.revision > self._queue.revision:
+            deleted = [claim for claim in self._queue.claims if rank_of(claim) not in queue]
+            self._queue = queue
+            self._wake_due_tasks(deleted)
 
-    async def _current_revision(self) -> int:
-        """Retry a read until it succeeds, and return its revision. Later reads see at least that revision."""
+    # ---------------------------------------------------------------- following
+
+    async def _run(self) -> None:
+        try:
+            if self._queue.revision == NOT_READ:
+                await self._read()
+            while True:
+                await self._watch_until_interrupted()
+                # The watch may have missed changes, so the queue is read again.
+                await self._read_after_interruption()
+        except Exception as error:  # noqa: BLE001 - each waiter raises it
+            self._error = error
+            for wakeups in (self._readers, self._observers, *self._waiters.values()):
+                wakeups.wake_all()
+            self._close()
+
+    async def _read(self) -> None:
+        page = await self._store.range(
+            self._start, self._end, level="stale", limit=CLAIMS_MAX, bytes_max=WIDE_BYTES_MAX
+        )
+        if page.more:
+            raise QueueTooLong(self._start)
+        self.replace_if_newer(ClaimQueue(self._start, page.rows, page.info.revision))
+
+    async def _watch_until_interrupted(self) -> None:
+        with self._suppress_temporary_errors():
+            after = self._queue.revision
+            async for page in self._store.watch(after, start=self._start, end=self._end, is_patient=self._is_patient):
+                deleted = self._queue.apply(page)
+                if self._queue.size_bytes > FOLLOWED_BYTES_MAX:
+                    raise QueueTooLong(self._start)
+                self._wake_due_tasks(deleted)
+
+    async def _read_after_interruption(self) -> None:
         while True:
             await asyncio.sleep(RETRY_INTERVAL_S)
-            with contextlib.suppress(RaftkvError):
-                return (await self._store.range(b"", None, level="stale", limit=1, keys_only=True)).info.revision
+            with self._suppress_temporary_errors():
+                return await self._read()
+
+    @contextmanager
+    def _suppress_temporary_errors(self) -> Iterator[None]:
+        """Suppress the errors that waiters outlast: a compaction and, for patient ones, a failure of the node."""
+        try:
+            with suppress(Compacted):
+                yield
+        except RaftkvError as error:
+            if isinstance(error, QueueTooLong) or not self._is_patient:
+                raise
+
+    def _skip_quiet_revisions(self) -> None:
+        """Advance the queue over the revisions that are known not to have changed it."""
+        if self._queue.revision != NOT_READ:
+            self._queue.revision = self._store.quiet_until(self._queue.revision, start=self._start, end=self._end)
+
+    def _wake_due_tasks(self, deleted: list[Claim]) -> None:
+        """Wake the tasks for which the queue's latest change matters. That change has removed the `deleted` claims."""
+        queue = self._queue
+        if self._readers:
+            self._skip_quiet_revisions()
+            self._readers.wake_while(lambda revision: revision <= queue.revision)
+
+        for terms, waiters in [*self._waiters.items()]:
+            for claim in deleted:
+                waiters.wake(rank_of(claim))
+            waiters.wake_while(partial(self._is_unblocked, terms))
+            if not waiters:
+                del self._waiters[terms]
+
+        if queue.first_token != self._announced_token:
+            self._announced_token = queue.first_token
+            self._observers.wake_all()
+
+    def _is_unblocked(self, terms: Terms, rank: Rank) -> bool:
+        return not self._queue.is_blocked(terms, rank)
+
+    def _close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._task.cancel()
+            self._on_close()

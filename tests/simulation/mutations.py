@@ -41,7 +41,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import STATE_KEY
-from raftkv_server.locks import claims
+from raftkv_server.locks import ClaimQueue, Rank, Terms, claims
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.fsm_adapter import StateMachineAdapter
 from raftkv_server.node.quota_upkeep import QuotaMonitor
@@ -494,8 +494,12 @@ def _() -> Patches:
 
 @bug("second-holder", "a claim holds while one older than it stands", seeds=5, **HOLDERS)
 def _() -> Patches:
-    place = claims._queue_position
-    return [(claims, "_queue_position", lambda queue, mine: max(0, place(queue, mine) - 1))]
+    is_blocked = ClaimQueue.is_blocked
+
+    def with_an_extra_slot(queue: ClaimQueue, terms: Terms, rank: Rank | None = None) -> bool:
+        return is_blocked(queue, terms._replace(holders=terms.holders + 1), rank)
+
+    return [(ClaimQueue, "is_blocked", with_an_extra_slot)]
 
 
 @bug("any-token", "a holder's token is the number of its lease, not the revision of its claim", seeds=5, **HOLDERS)

@@ -16,7 +16,7 @@ from raftkv_core.commands import Op, Status
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageError, Unavailable
 from raftkv_core.values import Record
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo
-from raftkv_server.locks.layout import LISTED_MAX, claim_of
+from raftkv_server.locks.layout import LISTED_MAX, decode_claim
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -301,7 +301,7 @@ def test_lock_names_are_independent() -> None:
 def test_arbitrary_claim_value_is_decoded_as_the_holder_name(value: bytes) -> None:
     """etcd's clients put what they like into a claim."""
     record = Record(1, 1, 1, 10, value)
-    assert claim_of(b"a/", b"a/a", record).who.holder == value.decode(errors="replace")
+    assert decode_claim(b"a/a", record).who.holder == value.decode(errors="replace")
 
 
 def test_lock_request_is_refused_if_an_ordinary_key_is_under_the_lock_prefix() -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from raftkv_core.errors import Refused
 from raftkv_core.values import Record
-from raftkv_server.locks import Claim, HolderInfo
-from raftkv_server.locks.layout import claim_of, holding, is_bare_claim
+from raftkv_server.locks import Claim, ClaimQueue, HolderInfo
+from raftkv_server.locks.layout import holding, is_bare_claim
 
 READER, WRITER, ONE_OF_TWO = HolderInfo(shared=True), HolderInfo(), HolderInfo(holders=2)
 
@@ -29,7 +29,7 @@ def test_key_that_does_not_end_with_its_lease_is_no_claim(key: bytes, lease: int
     """No client could release such a claim, and without a lease it would never expire."""
     record = Record(value=b"", create_revision=1, mod_revision=1, version=1, lease=lease)
     with pytest.raises(Refused, match="not a lock key"):
-        claim_of(b"locks/a/", key, record)
+        ClaimQueue(b"locks/a/", [(key, record)], 1).check_keys()
 
 
 def test_only_lock_keys_without_application_data_bypass_write_checks() -> None:

@@ -10,22 +10,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import groupby
 from typing import Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Operation, Operator, Target, decode_record
-from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
+from raftkv_core.errors import InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import WIDE_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import QUICK_ROWS
-from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
+from raftkv_server.locks import CLAIMS_MAX, ClaimQueue, LockQueues, Rank, Terms, put_and_list
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.leases import Leases
-from raftkv_transport_etcd.services.range_options import key_value, span_of
+from raftkv_transport_etcd.services.range_options import key_value
 from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
@@ -34,12 +34,19 @@ __all__ = ["Locks"]
 FIRST_PAGE_BYTES: Final = 1 << 20
 SESSION_S: Final = 60
 """The TTL of the lease granted to a client that supplies none, as in etcd."""
+NODE_CHECK_INTERVAL_S: Final = 15.0
+"""How often a waiter checks that its node is not cut off. Like etcd's waiters, it outlasts most elections."""
+EXCLUSIVE: Final = Terms()
 
 
 class Locks:
     def __init__(self, node: Node, leases: Leases) -> None:
         self._node = node
         self._leases = leases
+
+    @cached_property
+    def _queues(self) -> LockQueues:
+        return LockQueues(self._node.store, is_patient=False)
 
     async def lock(self, store: LimitedStore, request: pb.LockRequest) -> pb.LockResponse:
         claim, revision = await self._acquire(store, request.name, request.lease, b"")
@@ -102,7 +109,7 @@ class Locks:
                     await call.drained()
 
     def _leader_response(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
-        key = min(claims, key=lambda key: claims[key].create_revision)
+        key = next(iter(claims))
         return pb.LeaderResponse(header=self._node.header(revision), kv=key_value(key, claims[key]))
 
     async def _acquire(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
@@ -123,11 +130,15 @@ class Locks:
             # The put outlives a cancellation, because withdrawing the claim needs its outcome.
             outcome = raise_for_status(await asyncio.shield(put))
             created_at = _previous_create_revision(outcome) or outcome.revision
-            claims, revision = await _claims_after_put(store, name, outcome)
-            while predecessor := _find_predecessor(claims, key, created_at):
+            rank = (created_at, key)
+            queue = await self._queues.read_after_put(name + b"/", outcome)
+            queue.check_length(rank)
+            revision = queue.revision
+            if _must_wait(queue, rank):
                 has_waited = True
-                await _wait_until_deleted(store, predecessor, revision)
-                claims, revision = await _read_claims(store, name)
+                await self._wait_until_oldest(store, name, queue, rank)
+            if has_waited or revision > outcome.revision:
+                revision = await _confirm_claim(store, rank)
 
             # The new holder's serializable reads on this node must see all that the previous holder wrote.
             await store.raise_floor(revision)
@@ -139,6 +150,18 @@ class Locks:
             with suppress(RequestError):
                 await self._withdraw(key, raise_for_status(await put), has_waited=has_waited)
             raise
+
+    async def _wait_until_oldest(self, store: LimitedStore, name: bytes, queue: ClaimQueue, rank: Rank) -> None:
+        """Wait until the claim at `rank` is the oldest in `queue`. Raises Refused if it is removed meanwhile."""
+        with self._queues.follow(queue) as followed:
+            while _must_wait(followed.queue, rank):
+                with (
+                    store.guard_range("read", *_range_of_claims(name)),
+                    followed.wake_when_unblocked(EXCLUSIVE, rank) as wakeup,
+                ):
+                    await asyncio.wait([wakeup], timeout=NODE_CHECK_INTERVAL_S)
+                if not wakeup.done():
+                    store.leader_monitor().raise_if_cut_off()
 
     async def _withdraw(self, key: bytes, put_outcome: Outcome, *, has_waited: bool) -> None:
         """Delete a claim, unless an earlier request may hold the lock through it, or a later one has put it again."""
@@ -153,6 +176,7 @@ def _range_of_claims(name: bytes) -> tuple[bytes, bytes]:
 
 
 def _apply_changes(claims: dict[bytes, Record], changes: Iterable[Change]) -> None:
+    """Update `claims`, which stay in the order of their creation, because a dict appends only new keys."""
     for change in changes:
         if change.record is None:
             del claims[change.key]
@@ -160,18 +184,24 @@ def _apply_changes(claims: dict[bytes, Record], changes: Iterable[Change]) -> No
             claims[change.key] = change.record
 
 
-async def _claims_after_put(store: Store, name: bytes, outcome: Outcome) -> tuple[dict[bytes, Record], int]:
-    """Return a lock's claims and their revision: from the put's outcome if it lists them, or else by a read."""
-    rows = listed_claims(outcome)
-    return await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
+def _must_wait(queue: ClaimQueue, rank: Rank) -> bool:
+    """Return whether `queue` has a claim that is older than the one at `rank`. Raises Refused if that was removed."""
+    if rank not in queue:
+        raise _claim_lost_error()
+    return queue.is_blocked(EXCLUSIVE, rank)
 
 
-def _find_predecessor(claims: dict[bytes, Record], key: bytes, created_at: int) -> bytes | None:
-    """Return the claim just before `key`, or None if `key` is the oldest. Raises Refused if `key` was removed."""
-    if key not in claims or claims[key].create_revision != created_at:
-        raise Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
-    older = [(claim.create_revision, other) for other, claim in claims.items() if claim.create_revision < created_at]
-    return max(older)[1] if older else None
+async def _confirm_claim(store: Store, rank: Rank) -> int:
+    """Return a current revision at which a claim exists. A lagging node may not know yet that it has expired."""
+    created_at, key = rank
+    record, info = await store.get(key)
+    if record is None or record.create_revision != created_at:
+        raise _claim_lost_error()
+    return info.revision
+
+
+def _claim_lost_error() -> Refused:
+    return Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
 
 
 def _previous_create_revision(outcome: Outcome) -> int:
@@ -201,7 +231,7 @@ def _follow_claims(store: LimitedStore, name: bytes, *, after: int) -> AsyncIter
 
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
-    """Return the keys of a lock's holder and waiters, and the revision of the read."""
+    """Return the keys of a lock's holder and waiters, oldest first, and the revision of the read."""
     read = partial(store.range, *_range_of_claims(name))
     found = await read(limit=QUICK_ROWS, bytes_max=FIRST_PAGE_BYTES)
     if found.more:
@@ -210,19 +240,7 @@ async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], 
         raise Overloaded(
             f"this lock or election has over {CLAIMS_MAX} keys, or {WIDE_BYTES_MAX >> 20} MiB of them; retry later"
         )
-    return dict(found.rows), found.info.revision
-
-
-async def _wait_until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
-    """Wait until the predecessor's lock key is deleted, so that a release wakes only the next waiter.
-
-    Also returns after a few idle seconds, so that the waiter can check that its own key still exists.
-    """
-    start, end = span_of(key, b"")
-    with suppress(Compacted):
-        async for page in store.follow(after, start=start, end=end, is_patient=False):
-            if not page.changes or any(change.record is None for change in page.changes):
-                return
+    return dict(sorted(found.rows, key=lambda row: row[1].create_revision)), found.info.revision
 
 
 def _check_leader_key(claim: pb.LeaderKey) -> pb.LeaderKey:
