@@ -30,7 +30,7 @@ __all__ = ["FollowedQueue", "LockQueues"]
 RETRY_INTERVAL_S: Final = 0.2
 """Delay before a queue is read again after its watch has failed."""
 LINGER_S: Final = 1.0
-"""How long a queue stays followed after its last use. Otherwise each reader of a shared lock would read it all."""
+"""How long a queue is kept after its last use. Otherwise each new holder of a shared lock would read all others."""
 CATCH_UP_TIMEOUT_S: Final = 5.0
 FOLLOWED_BYTES_MAX: Final = 2 * WIDE_BYTES_MAX
 """Limit on a queue's memory. It is above the limit of a read, so that a burst of refused claims fails no waiter."""
@@ -55,14 +55,14 @@ class LockQueues:
         rows = listed_claims(outcome)
         if rows is not None:
             return ClaimQueue(prefix, rows, outcome.revision)
-        with self._use(prefix) as followed:
+        with self._use(prefix, outcome.revision) as followed:
             return await followed.catch_up(outcome.revision)
 
     async def complete(self, prefix: bytes, first_page: Range) -> ClaimQueue:
         """Return a lock's whole queue as of the read of its `first_page`, or later."""
         if not first_page.more:
             return ClaimQueue(prefix, first_page.rows, first_page.info.revision)
-        with self._use(prefix) as followed:
+        with self._use(prefix, first_page.info.revision) as followed:
             # The read's revision need not have changed this lock, so its watch may never report that revision.
             await self._store.progress()
             return await followed.catch_up(first_page.info.revision)
@@ -70,17 +70,17 @@ class LockQueues:
     @contextmanager
     def follow(self, queue: ClaimQueue) -> Iterator[FollowedQueue]:
         """Keep a lock's queue current during the block. It starts at least as new as `queue`."""
-        with self._use(queue.prefix) as followed:
+        with self._use(queue.prefix, queue.revision) as followed:
             followed.replace_if_newer(queue)
             yield followed
 
-    def _use(self, prefix: bytes) -> AbstractContextManager[FollowedQueue]:
+    def _use(self, prefix: bytes, revision: int) -> AbstractContextManager[FollowedQueue]:
         followed = self._followed.get(prefix)
         if followed is None:
             forget = partial(self._followed.pop, prefix)
             followed = FollowedQueue(self._store, prefix, is_patient=self._is_patient, on_close=forget)
             self._followed[prefix] = followed
-        return followed.use()
+        return followed.use(revision)
 
 
 class FollowedQueue:
@@ -105,9 +105,7 @@ class FollowedQueue:
         """The oldest holder's token when the observers were last woken."""
         self._user_count = 0
         self._linger_timer: asyncio.TimerHandle | None = None
-        self._is_closed = False
         self._error: Exception | None = None
-        self._task = asyncio.ensure_future(self._run())
 
     @property
     def queue(self) -> ClaimQueue:
@@ -118,17 +116,18 @@ class FollowedQueue:
         return self._queue
 
     @contextmanager
-    def use(self) -> Iterator[FollowedQueue]:
-        """Keep following the queue during the block, and for `LINGER_S` after the last such block."""
-        if self._linger_timer is not None:
-            self._linger_timer.cancel()
+    def use(self, revision: int) -> Iterator[FollowedQueue]:
+        """Keep the queue current during the block, for a caller that needs it as of `revision` or later."""
+        if not self._user_count:
+            self._start_following(revision)
         self._user_count += 1
         try:
             yield self
         finally:
             self._user_count -= 1
-            if not self._user_count and not self._is_closed:
-                self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self._close)
+            if not self._user_count and self._error is None:
+                self._task.cancel()
+                self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self._on_close)
 
     def wake_when_unblocked(self, terms: Terms, rank: Rank) -> AbstractContextManager[asyncio.Future[None]]:
         """Provide a future that completes when the blocked claim at `rank` is unblocked or deleted."""
@@ -158,6 +157,14 @@ class FollowedQueue:
 
     # ---------------------------------------------------------------- following
 
+    def _start_following(self, revision: int) -> None:
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        is_reading_cheaper_than_catching_up = revision - self._queue.revision > len(self._queue.claims)
+        if is_reading_cheaper_than_catching_up:
+            self._queue = ClaimQueue(self._start, [], NOT_READ)
+        self._task = asyncio.ensure_future(self._run())
+
     async def _run(self) -> None:
         try:
             if self._queue.revision == NOT_READ:
@@ -170,7 +177,7 @@ class FollowedQueue:
             self._error = error
             for wakeups in (self._readers, self._observers, *self._waiters.values()):
                 wakeups.wake_all()
-            self._close()
+            self._on_close()
 
     async def _read(self) -> None:
         page = await self._store.range(
@@ -230,9 +237,3 @@ class FollowedQueue:
 
     def _is_unblocked(self, terms: Terms, rank: Rank) -> bool:
         return not self._queue.is_blocked(terms, rank)
-
-    def _close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            self._task.cancel()
-            self._on_close()
