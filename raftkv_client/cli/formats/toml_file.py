@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import tomlkit
@@ -39,7 +39,35 @@ def _from_tomlkit(item: Any) -> Any:
 
 
 def write(rows: Sequence[Row], *, typed: bool) -> str:
-    return tomlkit.dumps(_to_tomlkit(nest(rows, typed=typed), ""))
+    return "\n".join(_sections(_to_tomlkit(nest(rows, typed=typed), ""), path=()))
+
+
+def _sections(table: dict[str, Any], path: tuple[str, ...], *, is_in_array: bool = False) -> Iterator[str]:
+    """Yield the text of a table, and then of each table inside it. `path` has the quoted names that lead to it.
+
+    tomlkit gets one value at a time, because its time for a table grows with the square of the number of values.
+    """
+    children = {name: each for name, each in table.items() if isinstance(each, dict) or _is_array_of_tables(each)}
+    values = "".join(tomlkit.dumps({name: each}) for name, each in table.items() if name not in children)
+    is_implied_by_children = bool(children) and not values
+    if is_in_array:
+        yield f"[[{'.'.join(path)}]]\n{values}"
+    elif path and not is_implied_by_children:
+        yield f"[{'.'.join(path)}]\n{values}"
+    elif values:
+        yield values
+
+    for name, child in children.items():
+        child_path = (*path, tomlkit.key(name).as_string())
+        if isinstance(child, dict):
+            yield from _sections(child, child_path)
+        else:
+            for element in child:
+                yield from _sections(element, child_path, is_in_array=True)
+
+
+def _is_array_of_tables(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
 
 
 def _to_tomlkit(value: Any, path: str) -> Any:

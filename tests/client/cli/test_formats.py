@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import tomlkit
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -253,6 +254,23 @@ def test_typed_export_round_trips_types_and_numeric_precision(chosen: Format) ->
     written = formats.write([*rows, Row(b"y", b'{"z":2}')], chosen, typed=True)
     again = formats.read(written, "-", chosen, typed=True).rows
     assert sorted(row[:2] for row in again) == [*(row[:2] for row in rows), (b"y/z", b"2")]
+
+
+TOML_NAMES = st.sampled_from(["a", "b", "a.b", "é", 'q"', "x y"])
+TOML_VALUES = st.recursive(
+    st.integers(0, 9) | st.booleans() | st.sampled_from(["", "a\nb"]),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TOML_NAMES, inner, max_size=3),
+    max_leaves=8,
+)
+
+
+@pytest.mark.long
+@settings(deadline=None, derandomize=True, max_examples=200)
+@given(st.dictionaries(TOML_NAMES, TOML_VALUES, min_size=1, max_size=3))
+def test_toml_export_keeps_any_nesting_of_tables_and_arrays(document: dict[str, object]) -> None:
+    """Tables may be empty, inside arrays, or have names that need quotes."""
+    rows = [Row(name.encode(), json.dumps(value).encode()) for name, value in document.items()]
+    assert tomlkit.parse(formats.write(rows, Format.toml, typed=True)).unwrap() == document
 
 
 @pytest.mark.parametrize("value", [b"Summer sale", b"", b"NaN", b"1 2", b'"\\ud800"', b"[null]"])
