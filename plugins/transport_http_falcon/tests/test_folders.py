@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings
@@ -76,6 +77,25 @@ def test_folder_listing_reads_only_the_first_key_of_each_folder(served: Any) -> 
     served.store.asked.clear()
     assert shown(served.get("/v1/kv?delimiter=/").json()) == ([], ["f0/", "f1/", "f2/"])
     assert sum(options["limit"] for what, options in served.store.asked if what == "range") <= 4
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("limit", [100, 1_000])
+def test_small_folders_share_reads_unless_reading_ahead_is_forbidden(reverse: bool, limit: int) -> None:
+    """The page is the same either way, also around a large folder and keys outside any folder."""
+    keys = {b"%03d/%d" % (folder, key) for folder in range(400) for key in range(2)}
+    store = Keys(keys | {b"200/large%d" % key for key in range(300)} | {b"090", b"091", b"310"})
+
+    def list_page(*, may_read_ahead: bool) -> tuple[object, int]:
+        read = AsyncMock(side_effect=store.range)
+        options = {"limit": limit, "bytes_max": 1 << 20, "keys_only": False, "reverse": reverse}
+        page = asyncio.run(Folders(b"", b"/").read(read, b"", None, may_read_ahead=may_read_ahead, **options))
+        return page, read.await_count
+
+    expected, skipping_reads = list_page(may_read_ahead=False)
+    page, reads = list_page(may_read_ahead=True)
+    assert page == expected
+    assert reads < 0.8 * skipping_reads
 
 
 def test_folder_listing_page_is_cut_at_the_byte_limit(serve: Callable[..., Any]) -> None:

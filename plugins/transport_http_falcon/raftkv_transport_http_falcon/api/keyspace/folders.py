@@ -5,6 +5,7 @@
     folders.of(b"app/name")            # None: directly below the prefix
 
 To skip a folder, the next read begins after its last possible key, so the cost does not depend on its size.
+Small folders are cheaper to read than to skip, so a listing may read ahead while that finds several entries at a time.
 """
 
 from __future__ import annotations
@@ -23,6 +24,12 @@ __all__ = ["Folders"]
 
 _ROWS_MAX: Final = 32
 """Rows to request at a time. With values of the maximum size, this is that many MiB."""
+_READ_AHEAD_ROWS: Final = 128
+"""Keys to request at a time, without their values, when reading ahead."""
+_READ_AHEAD_ENTRIES_MIN: Final = 8
+"""Reading ahead continues while each read finds this many entries. It costs about as much as that many skips."""
+_READ_AHEAD_INTERVAL: Final = 64
+"""Reading ahead is tried at every such number of reads, so that it adds little to a listing of large folders."""
 
 
 @dataclass
@@ -38,6 +45,21 @@ class _Listing:
     @property
     def is_full(self) -> bool:
         return self.entries_left <= 0 or self.bytes_left <= 0
+
+    def add_row(self, key: bytes, record: Record) -> None:
+        self.rows.append((key, record))
+        self._count_entry(key, len(key) + len(record.value))
+
+    def add_folder(self, folder: bytes) -> None:
+        """Add a folder, unless the previous key was in it too."""
+        if folder != self.last_entry:
+            self.folders.append(folder)
+            self._count_entry(folder, len(folder))
+
+    def _count_entry(self, entry: bytes, size_bytes: int) -> None:
+        self.last_entry = entry
+        self.entries_left -= 1
+        self.bytes_left -= size_bytes
 
 
 class Folders:
@@ -92,23 +114,29 @@ class Folders:
         bytes_max: int,
         keys_only: bool,
         reverse: bool,
+        may_read_ahead: bool = False,
         **options: Any,
     ) -> tuple[Range, list[bytes]]:
         """List one page of a range; return the keys outside any folder, and the folders (as S3's common prefixes).
 
         Both are sorted and of one revision, up to `limit` entries and about `bytes_max` bytes in total.
-        `read` is `Store.range`.
+        `read` is `Store.range`. Without `may_read_ahead`, only the first key of each folder is requested.
         """
         listing = _Listing(entries_left=limit, bytes_left=bytes_max)
         first_info: ReadInfo | None = None
         batch_size = 1
+        added_count = 0
+        read_count = 0
         while True:
-            # A peek reads one key without its value, to learn whether it is in a folder or follows a full page.
+            # A peek reads keys without their values, to learn whether they are in folders or follow a full page.
             is_peek = batch_size == 1 or listing.is_full
+            read_count += 1
+            is_worth_reading_ahead = added_count >= _READ_AHEAD_ENTRIES_MIN or read_count % _READ_AHEAD_INTERVAL == 0
+            peek_size = _READ_AHEAD_ROWS if may_read_ahead and is_worth_reading_ahead and not listing.is_full else 1
             batch = await read(
                 start,
                 end,
-                limit=1 if is_peek else min(batch_size, listing.entries_left),
+                limit=peek_size if is_peek else min(batch_size, listing.entries_left),
                 keys_only=keys_only or is_peek,
                 reverse=reverse,
                 **options,
@@ -122,35 +150,29 @@ class Folders:
                 has_more = bool(batch.rows)
                 return Range(listing.rows, has_more, None, first_info), listing.folders
 
-            reached_folder = self._add_until_folder(listing, batch.rows, lacks_values=is_peek and not keys_only)
-            # Keys outside folders are often neighbours, so batches grow until one reaches a folder.
-            batch_size = 1 if reached_folder else min(2 * batch_size, _ROWS_MAX)
+            entries_left_before = listing.entries_left
+            ended_in_folder = self._add_rows(listing, batch.rows, lacks_values=is_peek and not keys_only)
+            added_count = entries_left_before - listing.entries_left
+            # Keys outside folders are often neighbours, so batches grow until one ends in a folder.
+            batch_size = 1 if ended_in_folder else min(2 * batch_size, _ROWS_MAX)
             if listing.last_entry is not None:
                 remaining_range = self.continued(start, end, listing.last_entry, reverse=reverse)
                 if remaining_range is None:
                     return Range(listing.rows, False, None, first_info), listing.folders
                 start, end = remaining_range
 
-    def _add_until_folder(
-        self, listing: _Listing, rows: Sequence[tuple[bytes, Record]], *, lacks_values: bool
-    ) -> bool:
-        """Add rows to `listing` until a key is inside a folder; then add that folder instead, and return True."""
+    def _add_rows(self, listing: _Listing, rows: Sequence[tuple[bytes, Record]], *, lacks_values: bool) -> bool:
+        """Add rows or their folders to `listing` until it is full. Returns whether the last one was in a folder."""
+        folder = None
         for key, record in rows:
             folder = self.of(key)
             if folder is not None:
-                listing.folders.append(folder)
-                listing.last_entry = folder
-                listing.entries_left -= 1
-                listing.bytes_left -= len(folder)
-                return True
-            if lacks_values:
+                listing.add_folder(folder)
+            elif lacks_values:
                 # The caller will read this key again, with its value.
                 break
-
-            listing.rows.append((key, record))
-            listing.last_entry = key
-            listing.entries_left -= 1
-            listing.bytes_left -= len(key) + len(record.value)
-            if listing.bytes_left <= 0:
+            else:
+                listing.add_row(key, record)
+            if listing.is_full:
                 break
-        return False
+        return folder is not None

@@ -76,6 +76,8 @@ class RangeResource(Resource):
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
         else:
+            # A rate limit would charge the caller for keys that are read ahead and then skipped.
+            options["may_read_ahead"] = not req.store.is_limited
             page, folder_names = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
 
         revision = options.get("revision", page.info.revision)
