@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time
 from enum import Enum
+from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -144,7 +145,7 @@ def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
 
     Unknown fields are ignored, so that older programs can read newer data.
     """
-    field_types = get_type_hints(kind)
+    field_types = _field_types_of(kind)
     init_arguments: dict[str, Any] = {}
     non_init_values: dict[str, Any] = {}
     for field in dataclasses.fields(kind):
@@ -164,6 +165,12 @@ def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
         # A plain `setattr` would fail on a frozen dataclass.
         object.__setattr__(instance, name, value)
     return instance
+
+
+@lru_cache
+def _field_types_of(kind: Any) -> dict[str, Any]:
+    """Evaluate the annotations of a dataclass, which takes much longer than building an instance."""
+    return get_type_hints(kind)
 
 
 def _refuse_skipped_fields(parsed: Any, json_data: Any) -> None:
