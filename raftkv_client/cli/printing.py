@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from raftkv_client.errors import ClientError
 __all__ = [
     "escaped",
     "one_line",
+    "print_lines",
     "print_result",
     "print_table",
     "printable",
@@ -62,11 +63,18 @@ def print_table(rows: Sequence[Sequence[str]], headings: Sequence[str] = ()) -> 
 
     if headings:
         typer.secho(_line(headings, widths), bold=True)
+    lines = []
     for first, *others in cells:
         padded = first.ljust(widths[0])
         if not headings:
             padded = typer.style(padded, bold=True)
-        typer.echo(f"{padded}  {_line(others, widths[1:])}".rstrip())
+        lines.append(f"{padded}  {_line(others, widths[1:])}".rstrip())
+    print_lines(lines)
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines with one write, because `typer.echo` flushes at each call."""
+    typer.echo("".join(f"{line}\n" for line in lines), nl=False)
 
 
 def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
@@ -75,6 +83,8 @@ def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
 
 def printable(text: str) -> str:
     """Escape control characters, which a terminal could take for commands."""
+    if text.isprintable():
+        return text
     return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
 
 

@@ -14,7 +14,7 @@ from raftkv_client.cli.connection_options import CliClient, Connect, JsonLines, 
 from raftkv_client.cli.keyspace.keys import Key
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.point_in_time import format_time
-from raftkv_client.cli.printing import one_line, print_table, printable
+from raftkv_client.cli.printing import one_line, print_lines, print_table, printable
 from raftkv_client.connections.http_codec import document
 from raftkv_client.errors import ClientError, Compacted
 from raftkv_client.steps.history import Version
@@ -66,8 +66,7 @@ def history(
 def _print_versions(versions: Sequence[Version], *, as_json: bool) -> None:
     """Print the versions of one key, as JSON lines or as a table."""
     if as_json:
-        for version in versions:
-            typer.echo(json.dumps(_version_row(version)))
+        print_lines(json.dumps(_version_row(version)) for version in versions)
         return
 
     rows = [
@@ -78,31 +77,45 @@ def _print_versions(versions: Sequence[Version], *, as_json: bool) -> None:
 
 
 def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Change]:
-    """Return the kept changes of the keys with a prefix, newest first."""
+    """Return the kept changes of the keys with a prefix, newest first.
 
-    def ask_compacted() -> int:
-        return int(
-            db.ask("GET", f"/v1/history/{quoted(prefix or b'/')}?limit=1", read=document)["compacted_revision"]
-        )
+    The server lists changes only oldest first. So with a `limit`, this reads ever larger spans of older revisions.
+    """
+    compacted = _compacted_revision(db, prefix)
+    until = _read_changes(db, prefix, after=None)["revision"]
+    span = until - compacted if limit is None else 1
+    changes: list[Change] = []
+    while until > compacted and (limit is None or len(changes) < limit):
+        after = max(compacted, until - span)
+        changes += reversed(_changes_between(db, prefix, after, until, limit))
+        until = after
+        span *= 2
+    return changes[:limit]
 
-    def ask_changes(after: int | None) -> Any:
-        return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)
 
+def _changes_between(db: CliClient, prefix: bytes, after: int, until: int, limit: int | None) -> deque[Change]:
+    """Return the last `limit` kept changes in the revisions (`after`, `until`], oldest first."""
     changes: deque[Change] = deque(maxlen=limit)
-    after = ask_compacted()
-    newest = ask_changes(None)["revision"]
-    while after < newest:
+    while after < until:
         try:
-            page = ask_changes(after)
+            page = _read_changes(db, prefix, after)
         except Compacted:
             # A busy store compacts at each write, so skip twice as far as the compaction has advanced.
             changes.clear()
-            after += 2 * max(1, ask_compacted() - after)
+            after += 2 * max(1, _compacted_revision(db, prefix) - after)
         else:
-            changes.extend(map(change_of, page["changes"]))
+            changes.extend(change for change in map(change_of, page["changes"]) if change.revision <= until)
             after = page["revision"]
+    return changes
 
-    return [*reversed(changes)]
+
+def _compacted_revision(db: CliClient, prefix: bytes) -> int:
+    return int(db.ask("GET", f"/v1/history/{quoted(prefix or b'/')}?limit=1", read=document)["compacted_revision"])
+
+
+def _read_changes(db: CliClient, prefix: bytes, after: int | None) -> Any:
+    """Return a page of the changes after a revision. Without one, the page has only the newest revision."""
+    return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)
 
 
 def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
@@ -112,10 +125,7 @@ def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
 
     versions = [(change.key, _version_of(change)) for change in changes]
     if as_json:
-        for key, version in versions:
-            row = _version_row(version)
-            put_octets(row, "key", octets(key))
-            typer.echo(json.dumps(row))
+        print_lines(json.dumps(_change_row(key, version)) for key, version in versions)
     else:
         rows = [(str(version.revision), printable(key), _excerpt(version.value)) for key, version in versions]
         print_table(rows, ("revision", "key", "value"))
@@ -135,6 +145,12 @@ def _version_row(version: Version) -> dict[str, Any]:
         row["writer"] = version.writer
     if version.value is not None:
         put_octets(row, "value", version.value)
+    return row
+
+
+def _change_row(key: str, version: Version) -> dict[str, Any]:
+    row = _version_row(version)
+    put_octets(row, "key", octets(key))
     return row
 
 

@@ -34,6 +34,23 @@ def test_history_lists_the_changes_of_a_prefix(run: Run, prefix: str, keys: list
     assert [json.loads(line)["key"] for line in lines] == keys
 
 
+@pytest.mark.parametrize("limit", [1, 2, 3, 4, 5, 99])
+def test_limited_history_is_the_start_of_the_whole_history(run: Run, db: Client, limit: int) -> None:
+    """The limit may fall inside a transaction, and other keys may have changed since."""
+    db.put_many({"app/b": "", "app/c": ""})
+    for _ in range(5):
+        db.put("other", "")
+    whole = run("history", "--prefix", "app", "--json").stdout.splitlines()
+    assert run("history", "--prefix", "app", "--json", "--limit", str(limit)).stdout.splitlines() == whole[:limit]
+
+
+def test_limited_history_does_not_read_older_changes(run: Run, served: Any) -> None:
+    """The newest revision has the only change that is wanted."""
+    served.store.asked.clear()
+    run("history", "--prefix", "app", "--limit", "1")
+    assert min(options["after"] for what, options in served.store.asked if what == "changes") == 1
+
+
 def test_a_dry_run_of_delete_lists_keys_and_removes_none(run: Run, db: Client) -> None:
     """It works for a prefix, all keys and one key, whose condition it checks."""
     lines = run("delete", "--prefix", "app", "--dry-run").stdout.decode().splitlines()
