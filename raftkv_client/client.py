@@ -20,7 +20,7 @@ from raftkv_client.steps import bulk, counters, history, pagination, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
 from raftkv_client.steps.keepalive import Renewers
 from raftkv_client.steps.leases import Claim, Hold
-from raftkv_client.steps.operations import Level, Operations
+from raftkv_client.steps.operations import Level, Operations, list_keys_to_get
 from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted, octets
@@ -132,7 +132,16 @@ class Client:
 
     def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> list[Entry | None]:
         """Read up to 1,024 keys as of one revision. Returns their entries in order, with None for missing keys."""
-        return self._pool.run(self._operations.get_many(keys, timeout=timeout))
+        listed = list_keys_to_get(keys)
+        nodes = self._operations.nodes
+        if nodes.local and not nodes.has_token and not is_logging_requests():
+            namespace = self._operations.namespace
+            full_keys = map(namespace.expand_key if namespace.prefix else octets, listed)
+            entries = nodes.local.get_many([bytes(key) for key in full_keys])
+            if entries is not None:
+                return [namespace.strip_keys([each])[0] if namespace.prefix and each else each for each in entries]
+
+        return self._pool.run(self._operations.get_many(listed, timeout=timeout))
 
     def ttl(self, key: Data, *, level: Level | None = None, timeout: Seconds | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it has no lease, None if it does not exist."""

@@ -25,7 +25,7 @@ from raftkv_client.namespace import Namespace
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
 
-__all__ = ["Level", "Operations", "conditions", "lag_ms", "query", "quoted"]
+__all__ = ["Level", "Operations", "conditions", "lag_ms", "list_keys_to_get", "query", "quoted"]
 
 T = TypeVar("T")
 Level = Literal["linearizable", "lease", "stale"]
@@ -87,13 +87,7 @@ class Operations:
 
     def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> Steps[list[Entry | None]]:
         """Read the keys in one transaction, and return their entries in order, with None for a missing key."""
-        if isinstance(keys, str | bytes):
-            raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
-        reads = [transactions.get(key) for key in keys]
-        if len(reads) > GET_MANY_MAX:
-            raise ValueError(
-                f"get_many takes up to {GET_MANY_MAX} keys, not {len(reads)}; split them, or use range()"
-            )
+        reads = [transactions.get(key) for key in list_keys_to_get(keys)]
         if not reads:
             return []
 
@@ -243,3 +237,13 @@ def conditions(if_revision: int) -> dict[str, str]:
 
 def _revision(answer: Response) -> int:
     return int(answer.headers["raftkv-revision"])
+
+
+def list_keys_to_get(keys: Iterable[Data]) -> list[Data]:
+    """Return the keys for `get_many` as a list. Raises TypeError for a single key, and ValueError for too many."""
+    if isinstance(keys, str | bytes):
+        raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
+    listed = [*keys]
+    if len(listed) > GET_MANY_MAX:
+        raise ValueError(f"get_many takes up to {GET_MANY_MAX} keys, not {len(listed)}; split them, or use range()")
+    return listed

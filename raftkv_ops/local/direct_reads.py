@@ -1,4 +1,4 @@
-"""Fast path for embedded stores: serves a plain get on the caller's thread.
+"""Fast path for embedded stores: serves `get` and `get_many` on the caller's thread.
 
 All other reads use the HTTP route.
 
@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id
 from raftkv_transport_http_falcon.api.messages.responses import OCTETS, content_type_of, is_header_text
@@ -40,6 +41,9 @@ _RETRY_INTERVAL_S: Final = 0.001
 _BARRIER_TIMEOUT_S: Final = 5.0
 _CHANGES_MAX: Final = 256
 """After more changes at once, the view is opened anew, which costs less than following each."""
+
+KeysT = TypeVar("KeysT")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(slots=True)
@@ -81,6 +85,19 @@ class DirectReads(InProcessTransport):
         """
         if not 0 < len(key) <= KEY_BYTES_MAX:
             return None
+        return self._read_view(_read_entry, key)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[Entry | None] | None:
+        """Read keys as of one revision, like `get`. None means that the caller must send an ordinary request."""
+        if not all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
+            return None
+        revision = self._machine.revision
+        found = self._read_view(_read_entries, keys)
+        # The view follows the state machine's writes, so a write meanwhile may show in only some of the entries.
+        return found[0] if found is not None and self._machine.revision == revision else None
+
+    def _read_view(self, read: Callable[[_View, KeysT], ResultT], keys: KeysT) -> tuple[ResultT] | None:
+        """Return the result of `read` in a 1-tuple, or None if there is no current view."""
         if self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             # This node's data is corrupt.
             return None
@@ -96,10 +113,10 @@ class DirectReads(InProcessTransport):
 
             view = self._view
             if view is not None and view.revision == self._machine.revision:
-                entry = _read_entry(view, key)
+                result = read(view, keys)
                 # This makes later stale reads see at least what this get has seen.
                 self._watched.is_floor_outdated = True
-                return (entry,)
+                return (result,)
         except StorageError:
             return None
         finally:
@@ -204,6 +221,10 @@ def _read_entry(view: _View, key: bytes) -> Entry | None:
     if row is MISSING:
         row = get_or_verify_absence(view.txn, "kv", table_key)
     return None if row is None else _to_entry(key, decode_record(row))
+
+
+def _read_entries(view: _View, keys: Sequence[bytes]) -> list[Entry | None]:
+    return [_read_entry(view, key) for key in keys]
 
 
 def _to_entry(key: bytes, record: Record) -> Entry:

@@ -118,6 +118,10 @@ class FileStore:
         host = self._host
         return None if host is None or self.is_removed() else host.node.direct_reads.get(key)
 
+    def get_many(self, keys: list[bytes]) -> list[Entry | None] | None:
+        host = self._host
+        return None if host is None or self.is_removed() else host.node.direct_reads.get_many(keys)
+
     def release(self) -> None:
         self._folder_id = None
         self._launch = None
@@ -354,6 +358,9 @@ class MemoryStore:
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         return None if self._node is None or self._is_parents else self._node.direct_reads.get(key)
+
+    def get_many(self, keys: list[bytes]) -> list[Entry | None] | None:
+        return None if self._node is None or self._is_parents else self._node.direct_reads.get_many(keys)
 
     def release(self) -> None:
         """Do nothing: a memory store lives as long as the process."""

@@ -13,6 +13,7 @@ import pytest
 from raftkv_client import Client, Entry, RequestError
 from raftkv_client.transactions import put
 from raftkv_core.commands.row_encoding import KEY_PREFIX
+from raftkv_ops.local import direct_reads
 from raftkv_server.fsm.storage import checksums
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
@@ -51,6 +52,10 @@ def test_direct_reads_match_http_reads(scheme: str, tmp_path: Path) -> None:
             expected = by_route(db, key)
             assert wait_for(lambda key=key: direct(db, key), "a direct get") == (expected,)  # type: ignore[misc]
             assert db.get(key) == expected
+        keys = [*written, b"missing"]
+        local: Any = db._operations.nodes.local
+        by_request = db._pool.run(db._operations.get_many(keys))
+        assert wait_for(lambda: local.get_many(keys), "a direct get_many") == by_request == db.get_many(keys)
         for key, code in ((b"", "empty_key"), (b"k" * 5_000, "key_too_long")):
             for get in (Client.get, by_route):
                 with pytest.raises(RequestError) as refused:
@@ -60,6 +65,29 @@ def test_direct_reads_match_http_reads(scheme: str, tmp_path: Path) -> None:
 
 def embedded_node(db: Client) -> Any:
     return db._operations.nodes.local._shared.store._host.node  # type: ignore[union-attr]
+
+
+def test_get_many_reads_one_revision_during_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction that changes both keys between their reads shows in both entries."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put_many({"a": "old", "b": "old"})
+        wait_for(lambda: direct(db, b"a"), "a direct get")
+        read_entry = direct_reads._read_entry
+
+        def read_and_write(view: Any, key: bytes) -> Entry | None:
+            entry = read_entry(view, key)
+            monkeypatch.undo()
+            db.put_many({"a": "new", "b": "new"})
+            return entry
+
+        monkeypatch.setattr(direct_reads, "_read_entry", read_and_write)
+
+        def has_seen_the_write() -> bool:
+            first, second = [entry and entry.value for entry in db.get_many(["a", "b"])]
+            assert first == second
+            return first == b"new"
+
+        wait_for(has_seen_the_write, "a direct get_many")
 
 
 def is_stored(view: Any) -> bool:
