@@ -45,7 +45,7 @@ class LockQueues:
     """
 
     def __init__(self, store: Store, *, is_patient: bool = True) -> None:
-        """Follow queues in `store`. If the node fails, waiters keep waiting if `is_patient`, or else get its error."""
+        """Follow queues in `store`. If the node fails, waiters get its error, unless `is_patient` is set."""
         self._store = store
         self._is_patient = is_patient
         self._followed: dict[bytes, FollowedQueue] = {}
@@ -104,6 +104,8 @@ class FollowedQueue:
         self._announced_token = 0
         """The oldest holder's token when the observers were last woken."""
         self._user_count = 0
+        self._task: asyncio.Task[None] | None = None
+        """Keeps the queue current while it has users."""
         self._linger_timer: asyncio.TimerHandle | None = None
         self._error: Exception | None = None
 
@@ -125,8 +127,9 @@ class FollowedQueue:
             yield self
         finally:
             self._user_count -= 1
-            if not self._user_count and self._error is None:
+            if not self._user_count and self._task is not None:
                 self._task.cancel()
+                self._task = None
                 self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self._on_close)
 
     def wake_when_unblocked(self, terms: Terms, rank: Rank) -> AbstractContextManager[asyncio.Future[None]]:
@@ -174,10 +177,20 @@ class FollowedQueue:
                 # The watch may have missed changes, so the queue is read again.
                 await self._read_after_interruption()
         except Exception as error:  # noqa: BLE001 - each waiter raises it
+            self._raise_if_cancelled()
+            self._task = None
             self._error = error
             for wakeups in (self._readers, self._observers, *self._waiters.values()):
                 wakeups.wake_all()
             self._on_close()
+
+    def _raise_if_cancelled(self) -> None:
+        """End a task that has outlived its cancellation, which a wait with a timeout can swallow before Python 3.12.
+
+        Its watch would otherwise change a queue that has been started anew.
+        """
+        if asyncio.current_task() is not self._task:
+            raise asyncio.CancelledError
 
     async def _read(self) -> None:
         page = await self._store.range(
@@ -191,6 +204,7 @@ class FollowedQueue:
         with self._suppress_temporary_errors():
             after = self._queue.revision
             async for page in self._store.watch(after, start=self._start, end=self._end, is_patient=self._is_patient):
+                self._raise_if_cancelled()
                 deleted = self._queue.apply(page)
                 if self._queue.size_bytes > FOLLOWED_BYTES_MAX:
                     raise QueueTooLong(self._start)
@@ -218,7 +232,7 @@ class FollowedQueue:
             self._queue.revision = self._store.quiet_until(self._queue.revision, start=self._start, end=self._end)
 
     def _wake_due_tasks(self, deleted: list[Claim]) -> None:
-        """Wake the tasks for which the queue's latest change matters. That change has removed the `deleted` claims."""
+        """Wake the tasks for which the queue's latest change matters, which has removed the `deleted` claims."""
         queue = self._queue
         if self._readers:
             self._skip_quiet_revisions()

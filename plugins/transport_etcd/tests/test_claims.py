@@ -5,7 +5,9 @@ from raftkv_transport_etcd.services import locks_and_elections
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
+from raftkv_core.values import LeaderState
 from raftkv_server.locks import Claims, Held, HolderInfo
+from raftkv_server.locks.layout import LISTED_MAX
 from raftkv_testing.waiting import wait_for
 
 
@@ -16,7 +18,7 @@ def _leases(server):
 
 
 def wait(server, etcd, lease, method="Lock/Lock", name=b"locks/x", **more):
-    """Begin a call, and return it once it watches the claim before its own."""
+    """Begin a call, and return it once it waits for the lock."""
     server.call(server.store.reset)
     stream = etcd.stream(method).send(name=name, lease=lease, **more, end=True)
     wait_for(lambda: "changes" in dict(server.store.asked) and server.store.record(name + b"/%x" % lease), "a waiter")
@@ -32,6 +34,34 @@ def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
     assert next(third).header.revision == released
     revoked = etcd("Lease/LeaseRevoke", ID=3).header.revision
     assert next(second).header.revision == revoked
+
+
+def test_long_queue_is_served_in_order_without_reading_it(server, etcd):
+    """The queue is longer than what a put lists, and its keys sort in the reverse order of their arrival."""
+    first, *others = range(0xFF, 0xFF - 2 * LISTED_MAX, -1)
+    for lease in (first, *others):
+        server.apply(commands.lease_grant(lease, 60_000))
+    key = etcd("Lock/Lock", name=b"locks/x", lease=first).key
+    waiters = [wait(server, etcd, lease) for lease in others]
+    assert etcd("Election/Leader", name=b"locks/x").kv.key == key
+
+    server.call(server.store.reset)
+    for waiter in waiters:
+        released = etcd("Lock/Unlock", key=key).header.revision
+        granted = next(waiter)
+        assert granted.header.revision == released
+        key = granted.key
+    assert "range" not in dict(server.store.asked)
+
+
+def test_waiter_at_a_node_that_is_cut_off_gets_an_error(server, etcd, monkeypatch):
+    """That node would never see the release, so the client must try another."""
+    monkeypatch.setattr(locks_and_elections, "NODE_CHECK_INTERVAL_S", 0.01)
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    waiting = wait(server, etcd, 2)
+    server.call(lambda: server.store.leader_monitor().update(LeaderState.CUT_OFF))
+    with pytest.raises(Failed, match="no leader"):
+        next(waiting)
 
 
 def test_uncontended_lock_takes_one_write_and_no_read(server, etcd):

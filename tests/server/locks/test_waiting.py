@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from raftkv_core import commands
 from raftkv_core.errors import Compacted, Overloaded, Unavailable
 from raftkv_core.values import ChangesPage, Outcome
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo, claims, queue, waiting
+from raftkv_server.locks.layout import LISTED_MAX
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 from tests.server.locks.test_claims import claim, keys, on_a_store
@@ -254,9 +256,31 @@ def test_claim_is_not_judged_by_a_queue_that_lacks_it(monkeypatch) -> None:
             yield await asyncio.Future()
 
         monkeypatch.setattr(store, "watch", hang)
+        # The first claim of a long queue is judged by a read, and the next one needs the watch.
+        for _ in range(LISTED_MAX):
+            await claim(locks, holders=100)
         with pytest.raises(Unavailable, match="could not read the lock's queue in time"):
-            for _ in range(20):
-                await claim(locks, holders=100)
+            await claim(locks, holders=100)
+
+    on_a_store(work)
+
+
+def test_watch_that_swallows_its_cancellation_still_ends(monkeypatch) -> None:
+    """Before Python 3.12, `asyncio.wait_for` can swallow one. The watch must not go on changing the queue."""
+
+    async def work(store: MachineStore, locks: Claims) -> None:
+        async def watch(after: int, **_options: Any) -> AsyncIterator[ChangesPage]:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Future()
+            yield ChangesPage([], after)
+            await asyncio.Future()
+
+        monkeypatch.setattr(store, "watch", watch)
+        await claim(locks)
+        with pytest.raises(Held):
+            await claim(locks, wait_s=1)
+        await asyncio.sleep(1)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
 
     on_a_store(work)
 

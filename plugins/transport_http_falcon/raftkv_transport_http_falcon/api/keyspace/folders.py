@@ -5,7 +5,7 @@
     folders.of(b"app/name")            # None: directly below the prefix
 
 To skip a folder, the next read begins after its last possible key, so the cost does not depend on its size.
-Small folders are cheaper to read than to skip, so a listing may read ahead while that finds several entries at a time.
+Small folders are cheaper to read than to skip, so a listing may read ahead while that finds many entries at once.
 """
 
 from __future__ import annotations
