@@ -104,8 +104,8 @@ def test_event_is_read_and_encoded_once_for_all_watchers(server, stream, monkeyp
     server.put(b"a")
     gather(stream, 20)
     assert next(stream.send(progress_request={})).watch_id == -1
-    encode, encoded = events.key_value, []
-    monkeypatch.setattr(events, "key_value", lambda *row: encoded.append(row) or encode(*row))
+    encode, encoded = events._fill_key_value, []
+    monkeypatch.setattr(events, "_fill_key_value", lambda *row: encoded.append(row) or encode(*row))
     server.call(server.store.reset)
     server.put(b"a")
     gather(stream, 20)
@@ -223,7 +223,7 @@ def test_events_of_a_large_revision_are_encoded_once_without_blocking_the_event_
     for _ in range(3):
         create(stream, **ALL)
     assert next(stream.send(progress_request={})).watch_id == -1
-    encode, in_turn, most = events.key_value, [], []
+    encode, in_turn, most = events._fill_key_value, [], []
 
     def counted(*row):
         if not in_turn:
@@ -231,7 +231,7 @@ def test_events_of_a_large_revision_are_encoded_once_without_blocking_the_event_
         in_turn.append(row)
         return encode(*row)
 
-    monkeypatch.setattr(events, "key_value", counted)
+    monkeypatch.setattr(events, "_fill_key_value", counted)
     monkeypatch.setattr(pacing, "STEP_COST", 100 * events.EVENT_COST)
     keys = [b"%d" % number for number in range(1_000)]
     server.apply(commands.txn([], commands.op_puts(keys, keys)))
@@ -243,18 +243,18 @@ def test_events_of_a_large_revision_are_encoded_once_without_blocking_the_event_
 def test_concurrent_write_loses_no_event_during_encoding(server, stream, monkeypatch):
     """A wide revision arrives during a progress request, and the next page during a pause of its encoding."""
     create(stream, **ALL)
-    store, encode, keys = server.store, events.key_value, [b"%d" % number for number in range(50)]
+    store, encode, keys = server.store, events._fill_key_value, [b"%d" % number for number in range(50)]
 
     async def progress():
         return store.apply(commands.txn([], commands.op_puts(keys, keys))).revision
 
-    def encode_and_write(key, record):
+    def encode_and_write(message, key, record):
         if key == keys[0]:
             store.put(b"next", b"")
-        return encode(key, record)
+        return encode(message, key, record)
 
     monkeypatch.setattr(store, "progress", progress)
-    monkeypatch.setattr(events, "key_value", encode_and_write)
+    monkeypatch.setattr(events, "_fill_key_value", encode_and_write)
     monkeypatch.setattr(pacing, "STEP_COST", events.EVENT_COST)
     stream.send(progress_request={})
     seen = []

@@ -203,6 +203,9 @@ def _count_quickly(
     if revision is None:
         return newest_count
     added = keys_added(txn, revision, *bounds, changes_max=newest_count)
+    if added is None and (deleted_count := sum(txn.count_keys("tombstones", *bounds))):
+        # A scan would have to restore each deleted key, which costs more than reading the change that deleted it.
+        added = keys_added(txn, revision, *bounds, changes_max=newest_count + deleted_count)
     return None if added is None else newest_count - added
 
 
@@ -275,7 +278,10 @@ def changes(
         if change.key >= start and (end is None or change.key < end):
             event = change_of(txn.get, revision, sub, change)
             events.append(event)
-            page_bytes += sum(len(record.value) for record in (event.record, event.previous) if record is not None)
+            if event.record is not None:
+                page_bytes += len(event.record.value)
+            if event.previous is not None:
+                page_bytes += len(event.previous.value)
 
     # `after` may be ahead of this node, and the reader's position must not move back.
     return ChangesPage(events, max(after, state.revision))
@@ -365,7 +371,7 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
     """Build a watch event, with the new and previous records, from a history row."""
     previous = None if change.preimage is None else decode_record(change.preimage)
     made = None if change.op == CHANGE_DELETE else _record_written_by(get_row, change.key, revision, sub)
-    return Change(revision, sub, change.key, made, previous)
+    return new(Change, (revision, sub, change.key, made, previous))
 
 
 def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:

@@ -14,7 +14,6 @@ from raftkv_core.values import Change, Record
 from raftkv_server.frontend.requests import Pacer
 from raftkv_transport_etcd.connections.headers import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
-from raftkv_transport_etcd.services.range_options import key_value
 from raftkv_transport_etcd.services.response_header import FIRST_KEY
 
 __all__ = ["EventOptions", "Events"]
@@ -93,11 +92,16 @@ class Events:
         if encoded is not None:
             return encoded
 
-        previous_kv = None if previous is None else key_value(key, previous)
+        # Filling the nested messages in place is quicker than building them and having them copied.
+        event = Event()
         if record is None:
-            event = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=revision), prev_kv=previous_kv)
+            event.type = Event.DELETE
+            event.kv.key = key
+            event.kv.mod_revision = revision
         else:
-            event = Event(type=Event.PUT, kv=key_value(key, record), prev_kv=previous_kv)
+            _fill_key_value(event.kv, key, record)
+        if previous is not None:
+            _fill_key_value(event.prev_kv, key, previous)
         serialized = event.SerializeToString()
         encoded = _EVENT_TAG + varint(len(serialized)) + serialized
 
@@ -107,6 +111,11 @@ class Events:
         self._cache[cache_key] = encoded
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded
+
+
+def _fill_key_value(message: KeyValue, key: bytes, record: Record) -> None:
+    message.key = key
+    message.create_revision, message.mod_revision, message.version, message.lease, message.value, _attributes = record
 
 
 def _with_etcd_prev_kv(changes: Sequence[Change]) -> Iterator[Change]:
