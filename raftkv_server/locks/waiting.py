@@ -180,8 +180,10 @@ class FollowedQueue:
             self._raise_if_cancelled()
             self._task = None
             self._error = error
-            for wakeups in (self._readers, self._observers, *self._waiters.values()):
-                wakeups.wake_all()
+            self._readers.wake_all()
+            self._observers.wake_all()
+            for waiters in self._waiters.values():
+                waiters.wake_all()
             self._on_close()
 
     def _raise_if_cancelled(self) -> None:

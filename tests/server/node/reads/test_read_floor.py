@@ -245,7 +245,7 @@ def test_lock_acquisition_and_release_need_no_storage_commit(run: Any, bench: An
             held = await take(first)
             assert at.cost() == {"Propose": 1, "raise_floor": 1}
             assert (await reader.get(b"work", level="stale"))[0].value == b"1"
-            await subscribe(other, b"locks/", b"locks0")
+            await subscribe(other, b"locks/a/", b"locks/a0")
             at.cost()
             waiting = asyncio.ensure_future(take(second))
             await until(lambda: at.node.parts.machine.revision > held.token)
