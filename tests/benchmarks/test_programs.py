@@ -37,7 +37,7 @@ RUNS = [
     Run("failover --silent --kills 1 --engine pysyncobj", r"watch.*\d"),
     Run("failover --restart --kills 1 --engine pysyncobj", r"pysyncobj: median \d"),
     Run(f"fleet --before {THIS_TREE} --engine pysyncobj --leases 30 --rounds 1 --seconds 0.5", r"HTTP, before.*\d"),
-    Run("growth --scale 0.004", r"etcd's port, half give up.*\d MiB", judges_speed=True),
+    Run("growth --scale 0.01 --only toml|view|half", r"etcd's port, half give up.*\d MiB", judges_speed=True),
     Run("kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8", r"8 ConfigMaps", "kubernetes"),
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),

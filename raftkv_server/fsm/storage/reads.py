@@ -203,9 +203,6 @@ def _count_quickly(
     if revision is None:
         return newest_count
     added = keys_added(txn, revision, *bounds, changes_max=newest_count)
-    if added is None and (deleted_count := sum(txn.count_keys("tombstones", *bounds))):
-        # A scan would have to restore each deleted key, which costs more than reading the change that deleted it.
-        added = keys_added(txn, revision, *bounds, changes_max=newest_count + deleted_count)
     return None if added is None else newest_count - added
 
 

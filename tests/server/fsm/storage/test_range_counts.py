@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from random import Random
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -76,21 +75,6 @@ def test_later_pages_reuse_the_cached_count(begun: Node) -> None:
         assert ([key for key, _record in page], more, count) == (keys[first : first + 100], True, 2_000 - first)
         assert view.rows > 2_000 if first == 0 else view.rows < 250
         begun.do(commands.delete(keys[first + 150]))
-
-
-def test_count_at_a_revision_before_a_large_delete_restores_no_keys(
-    begun: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Only the page's keys, and the one that shows that there are more, are read at the old revision."""
-    keys = [b"a%04d" % number for number in range(500)]
-    begun.do(commands.txn([], commands.op_puts(keys, keys)))
-    begun.do(commands.txn([], [*map(commands.op_delete, keys)]))
-    begun.commit()
-    row_at = Mock(wraps=reads._row_at)
-    monkeypatch.setattr(reads, "_row_at", row_at)
-    with begun.storage.read() as txn:
-        assert reads.range_rows(txn, b"a", b"b", revision=1, limit=10, count=True)[2] == 500
-    assert row_at.call_count == 11
 
 
 def test_cached_count_is_evicted_if_it_does_not_speed_up_counting(begun: Node) -> None:
