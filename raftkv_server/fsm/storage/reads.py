@@ -275,7 +275,10 @@ def changes(
         if change.key >= start and (end is None or change.key < end):
             event = change_of(txn.get, revision, sub, change)
             events.append(event)
-            page_bytes += sum(len(record.value) for record in (event.record, event.previous) if record is not None)
+            if event.record is not None:
+                page_bytes += len(event.record.value)
+            if event.previous is not None:
+                page_bytes += len(event.previous.value)
 
     # `after` may be ahead of this node, and the reader's position must not move back.
     return ChangesPage(events, max(after, state.revision))
@@ -365,7 +368,7 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
     """Build a watch event, with the new and previous records, from a history row."""
     previous = None if change.preimage is None else decode_record(change.preimage)
     made = None if change.op == CHANGE_DELETE else _record_written_by(get_row, change.key, revision, sub)
-    return Change(revision, sub, change.key, made, previous)
+    return new(Change, (revision, sub, change.key, made, previous))
 
 
 def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
