@@ -31,6 +31,9 @@ class AsyncView(BaseView[V]):
 
     If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it. The
     first read there blocks until it has fetched the changes that the view has missed.
+
+    A view gets no updates while its loop is stopped, as between two calls of `loop.run_until_complete`. Begin each
+    such job with `await view.wait_for()`.
     """
 
     def __init__(self, follower: Follower[V]) -> None:

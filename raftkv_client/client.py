@@ -35,7 +35,18 @@ V = TypeVar("V")
 
 
 class Client:
-    """Client of a RaftKV cluster. Create one per program: all its threads and child processes can share it."""
+    """Client of a RaftKV cluster. Create one per program: all its threads and child processes can share it.
+
+    It prefers the earlier URLs in its list, so put the nearest node first. It leaves a node that marks its responses
+    as impaired, and returns once that node has been healthy for 20 seconds.
+
+    If the nodes keep refusing a write, the call fails up to 1.5 seconds before its timeout, and a request for a lock
+    up to seven. A later attempt could leave the outcome unknown. A change of quotas is never repeated while it hangs,
+    because a late copy could undo a newer change.
+
+    Any key is allowed. One that is not UTF-8 is returned with surrogate escapes, and can be passed back like that.
+    Background work, such as renewals and updates of views, appears in no OpenTelemetry trace.
+    """
 
     def __init__(
         self,
@@ -452,6 +463,22 @@ class Client:
     ) -> Lock:
         """Return a distributed lock for a `with` block. Threads that share the object also exclude each other.
 
+        Locks are not reentrant. A second request through the same object raises RuntimeError. One through a new
+        object raises Held if it has no `wait` and is inside the first lock's `with` block, and otherwise logs a
+        warning and waits.
+
+        A lock that is held during a fork stays with the parent. Under uWSGI, hold none when the import ends, or pass
+        `--lazy-apps`: the thread that renews it can make the forked workers hang.
+
+        In asyncio code, use `AsyncClient`. If you cannot, call `held = await asyncio.to_thread(lock.acquire)`,
+        release `held`, and do not cancel the waiting task, because its thread would still acquire the lock.
+
+        If the node hangs during the wait, the client usually notices within seconds after `ttl`, and queues again at
+        the end. It cannot notice that if it may not read the lock, if more than 32 clients are queued, or if another
+        has the same `holder`. The request then waits until `wait` is over, for an hour at most.
+
+        With a `namespace`, the lock's name is in that namespace. Its `fence` works in the transactions of any client.
+
         ttl: seconds after which others can take the lock if its holder stops renewing it.
         wait: seconds to wait for other holders, without limit by default; 0: not at all. When they are over, `with`
             raises Held. In an outage, the client's `timeout` comes on top.
@@ -481,6 +508,9 @@ class Client:
         self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool = False
     ) -> Callable[..., Any]:
         """Decorate a function, so that each call holds a lock. See `lock` for the other arguments.
+
+        The function has no access to the lock. If you need its `fence`, use `with db.lock(...)` instead. For a
+        literal brace in `name`, write two.
 
         name: may contain the function's arguments, as in `"report-{day}"` or `"mail-{user.id}"`.
         skip: if the lock is held, return None without calling the function; at once, or after `wait`.

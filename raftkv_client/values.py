@@ -85,6 +85,10 @@ class Entry(NamedTuple):
     def json(self, kind: Any = Any) -> Any:
         """Parse the value as JSON. Raises ValueError if it is not JSON, or does not fit `kind`.
 
+        A `NewType`, a `NamedTuple` or a `TypedDict` needs msgspec or pydantic 2, and a `Counter` or an `OrderedDict`
+        needs pydantic. Stored fields that `kind` does not declare are dropped. A model of pydantic is stored under
+        its aliases, so give a field a plain `alias`, and not only one for serialization or for validation.
+
         kind: the type to return, such as a model of pydantic, a dataclass, `date` or `list[UUID]`.
         """
         return _parse_json(self.value, kind)

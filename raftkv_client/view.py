@@ -38,7 +38,13 @@ class _ThreadRole(threading.local):
 
 
 class View(BaseView[V]):
-    """A read-only mapping that a thread keeps in sync with the store until it is closed, also in forked children."""
+    """A read-only mapping that a thread keeps in sync with the store until it is closed, also in forked children.
+
+    Do not modify the decoded values, because all readers share them. One call of `items()` sees a single revision.
+    `dict(view)` and `**view` read key by key, so apply them to a `snapshot()`.
+
+    If its values are out of date after a fork, the child's first reads wait up to a second for fresh ones.
+    """
 
     def __init__(self, follower: Follower[V]) -> None:
         """Read the keys and start watching them. Raises RequestError."""

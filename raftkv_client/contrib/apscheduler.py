@@ -65,6 +65,17 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
     Jobs are pickled, so write access to the prefix allows code execution in that process.
 
+    Each job needs a fixed `id`. For `@scheduled_job` without `args` or `kwargs`, it is derived from the function's
+    name. Replacing a job keeps its next run time and its pause, unless its trigger changes or you pass
+    `next_run_time`. If each worker adds a job with `next_run_time=datetime.now()`, or for a single date, it can run
+    again whenever a worker starts.
+
+    A job whose function or executor the leader lacks is run by a process that has it. If none has, the job stays in
+    the store, and an error is logged. With `gunicorn --preload`, a scheduler that starts at import runs in the master
+    process. `max_instances` counts only the runs of one process, so take a lock in a job whose runs must not overlap.
+
+    Calls such as `add_job` wait for the store, so use `asyncio.to_thread` for them in async code.
+
     client: by default one from RAFTKV_URL and the other variables.
     ttl: seconds until another process takes over from one that died.
     """

@@ -64,7 +64,15 @@ class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
-    """Runs the app's `beat_schedule`. These settings of the app are optional:
+    """Runs the app's `beat_schedule`. The app's settings below are optional.
+
+    A task that has missed runs makes up for them with a single run. It starts afresh if you change Celery's time
+    zone, or remove the task and add it again. While a leader with older code runs, a new task is not sent, and that
+    run may be skipped.
+
+    A leader that cannot connect to the broker resigns. If sending fails later, it logs that and does not retry,
+    because the task may have arrived. With Redis as the broker, set `socket_timeout` in `broker_transport_options`,
+    or sending can hang.
 
     raftkv_client: a `Client`; by default one from RAFTKV_URL and the other variables.
     raftkv_prefix: where the last runs are kept; by default `celery-beat/NAME/`, with the app's name.

@@ -54,6 +54,12 @@ class SettingsSource(EnvSettingsSource):
     """Reads the keys of a prefix at one revision, like environment variables: `database/port` is the field `port` of
     the model `database`, and lists and dictionaries are JSON. Raises RequestError if the store cannot be read.
 
+    It ignores `env_prefix` and `env_nested_delimiter`, and always nests with `/`. Case does not matter in a field's
+    name, and a key that matches no field is ignored. Values may be secrets, so it turns on `hide_input_in_errors`,
+    unless your model sets that option. A message from your own validator can still contain a value.
+
+    With `typed`, it also reads a number into a `str` field, and the JSON inside a string into a `list` field.
+
     client: by default one from RAFTKV_URL and the other variables.
     typed: every value is JSON, as `raftkv import --typed` stores it. It keeps its type, and the names in a
         dictionary keep their case.
@@ -156,6 +162,8 @@ class LiveSettings(Generic[S]):
 
     `build` is the settings class, or a function that calls it. Exceptions from the first build propagate. Afterwards,
     an invalid change keeps the last valid settings, and is logged.
+
+    An async callback runs on the event loop that was running when it was added, or else on a loop of its own.
     """
 
     def __init__(self, build: Callable[[], S]) -> None:

@@ -50,6 +50,10 @@ class FileStore:
 
     The store is closed until the first `connect`. Then either this process runs the node itself (`_host`), or it has
     a `_session` with a background server, which several processes share. While that server starts, `_launch` is set.
+
+    If the folder is removed or replaced meanwhile, the next call in each process fails, and the call after that opens
+    what is there now. Background work, such as a view, never creates a store. A server whose code has changed hands
+    the store to a successor, and all locks are kept.
     """
 
     def __init__(self, name: str) -> None:
