@@ -48,6 +48,9 @@ The suite has these gaps, so write your own tests:
   event loop do not wait for a running commit.
 - Threads: it finds races only by chance. It does not check that your engine leaves the event loop alone.
 - Later versions: your size limits must never shrink.
+
+To skip the slow tests, pass `-k 'not durable and not shared_readers and not dictionary'`. To try more random
+sequences of calls, set `examples = 2_000` in the test class.
 """
 
 from __future__ import annotations
