@@ -37,7 +37,6 @@ include_patterns = [
     "plugins/console/README.md",
     "plugins/transport_etcd/README.md",
     "plugins/transport_http_falcon/README.md",
-    "**/DESIGN.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
@@ -96,7 +95,7 @@ def _complete(_app: Any, name: str, source: list[str]) -> None:
     source[0] = built(source[0])
     if name == root_doc:
         source[0] += "\n" + contents(source[0])
-    elif name.startswith(("docs/examples/", "plugins/", "raftkv_")):  # another page links it
+    elif name.startswith(("docs/examples/", "plugins/")):  # another page links it
         source[0] = "---\norphan: true\n---\n" + source[0]
 
 

@@ -17,14 +17,14 @@ ELSEWHERE = {
     "docs/extend/transports.md": "tests/packaging/test_outside_plugin.py",
     "docs/run/recovery.md": "tests/hosts/test_recovery_page.py",
     "docs/run/setup.md": "tests/hosts/test_setup_page.py",
-    "docs/run/deploying-plugins.md": "tests/hosts/test_setup_page.py",
+    "docs/run/deploy.md": "tests/hosts/test_setup_page.py",
     "docs/run/upgrades.md": "tests/hosts/test_setup_page.py",
 }
 """Pages that install things, and who follows them."""
 
 LONG = (
     "recipes.md",
-    "clustering.md",
+    *("clustering.md", "kubernetes.md"),
     *("import-export.md", "console.md", "health.md", "limits.md", "local.md"),
     *("tutorial.md", "operations.md", "http-api.md"),
     *("coordination.md", "command-line.md", "history.md", "client.md", "etcd.md", "security.md"),

@@ -1,4 +1,4 @@
-"""`raftkv deploy` and the recipes of docs/run/deploy.md, under a real kubelet (`kube.sh`)."""
+"""`raftkv deploy` and the recipes under "Without Helm" in docs/run/kubernetes.md, under a real kubelet (`kube.sh`)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,9 @@ def lost_volume(lab: Lab) -> None:
 def lost_majority(lab: Lab) -> None:
     lose_volume(lab, "store-1")
     lose_volume(lab, "store-2")
-    lab.run("\n".join(re.findall(r"^\$ (.*)", (ROOT / "docs/run/deploy.md").read_text(), re.MULTILINE)))
+    page = (ROOT / "docs/run/kubernetes.md").read_text()
+    section = page.partition("### If most pods have lost their volumes\n")[2].partition("\n#")[0]
+    lab.run("\n".join(re.findall(r"^\$ (.*)", section, re.MULTILINE)))
     assert lab.read(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
 
 

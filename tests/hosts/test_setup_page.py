@@ -49,7 +49,7 @@ def followed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Iterator[
             **{"GOPROXY": "off", "PIP_NO_INDEX": "1"},
         }
         with lab.reader(environ) as reader:
-            for page in (PAGE, PAGE.with_name("deploying-plugins.md"), PAGE.with_name("upgrades.md")):
+            for page in (PAGE, PAGE.with_name("deploy.md"), PAGE.with_name("upgrades.md")):
                 reader.follow(page)
         for host in (1, 2, 3):
             lab.copy(host, f"mycluster/node{host} dist/*")

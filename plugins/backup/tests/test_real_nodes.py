@@ -61,12 +61,8 @@ def test_s3_backups_and_restore_work_once_the_missing_bucket_is_created(s3_port:
         assert node.request("GET", "/v1/cluster").json()["backups"]["unsaved_s"] == 0
 
         shown = set(re.findall(rf"^{PREFIX}(\w+) ", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
-        documented = (
-            (PLUGIN.parents[1] / "docs/run/backups.md")
-            .read_text()
-            .partition("| name | meaning |")[2]
-            .partition("\n\n")[0]
-        )
+        section = (PLUGIN.parents[1] / "docs/reference/metrics.md").read_text().partition("## Backups\n")[2]
+        documented = section.partition("| name | meaning |")[2].partition("\n\n")[0]
         assert shown == set(re.findall(r"`(\w+)`", documented))
         rules = (PLUGIN.parents[1] / "config/prometheus-rules.yml").read_text()
         assert set() < set(re.findall(rf"{PREFIX}(\w+)", rules)) <= shown

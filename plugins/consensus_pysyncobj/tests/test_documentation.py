@@ -1,4 +1,4 @@
-"""docs/run/clustering.md and docs/reference/metrics.md match the code."""
+"""The manual's example, messages and metrics of this engine match the code."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def test_readme_configuration_is_valid(tmp_path: Path) -> None:
 
 def test_documented_errors_exist_in_the_source() -> None:
     """The error messages in the table occur in the code."""
-    table = PAGE.partition("## What each failure means")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/run/troubleshooting.md").read_text("utf-8")
+    table = page.partition("## Members that refuse each other")[2].partition("\n## ")[0]
     messages = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
     assert len(messages) == 3
     joined = re.sub(r"\"\s*\n\s*f?\"", "", SOURCES)

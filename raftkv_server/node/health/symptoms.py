@@ -138,12 +138,12 @@ class RepeatedElections:
             summary = f"the leader was lost {ELECTIONS_MIN} times or more in the last ten minutes"
             remedy = (
                 "Requests wait or fail during each election. Unless leaders have crashed, their network, disk or CPU "
-                'is too slow for the timeouts; see "Slow networks" in docs/run/clustering.md'
+                'is too slow for the timeouts; see "The leader keeps changing" in docs/run/troubleshooting.md'
             )
         else:
             summary = f"it lost contact with the leader {ELECTIONS_MIN} times or more in the last ten minutes"
             remedy = (
                 "Its requests wait or fail each time. Check the network between this member and the leader, and "
-                'whether either machine stalls; see "Slow networks" in docs/run/clustering.md'
+                'whether either machine stalls; see "The leader keeps changing" in docs/run/troubleshooting.md'
             )
         yield Finding("elections", "warning", summary, remedy)

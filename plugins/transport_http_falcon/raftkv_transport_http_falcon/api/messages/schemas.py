@@ -325,7 +325,10 @@ class Members(Struct, kw_only=True):
 
 
 class Copy(Struct, kw_only=True):
-    """Progress of a snapshot transfer to a member. `lacking_bytes` is the disk space that the member is short of."""
+    """Progress of a snapshot transfer to a member. `lacking_bytes` is the disk space that the member is short of.
+
+    `rate_bytes` is per second, and `left_s` is an estimate.
+    """
 
     node_id: str
     done_bytes: Number
@@ -339,6 +342,11 @@ class MemberHealth(Struct, kw_only=True):
     """A member's health.
 
     If `answered` is false, the fields after it are null. Totals reset when the node restarts.
+
+    `lag` counts log entries. `impairment` has a code in `reason`, and a text in `detail`. `commands_total` counts the
+    writes and other commands that the member has completed for clients, `entries_total` their log entries, and
+    `commit_s_total` the seconds from submitting those entries to applying them. `syncs_total` and `sync_s_total`
+    count the syncs of its log.
     """
 
     node_id: str
@@ -386,6 +394,8 @@ class Cluster(Struct, kw_only=True):
     """The cluster's health, as seen by the node named in `asked`.
 
     The worst findings come first. Admins also get that node's `management_url`, as it is bound, if it has one.
+
+    `revision` and `keys` are those of the member that is furthest ahead.
     """
 
     cluster_name: str | None
