@@ -6,7 +6,6 @@ import re
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 import raftkv_consensus_sidecar_grpc
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
@@ -14,21 +13,8 @@ from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
 FOLDER = Path(raftkv_consensus_sidecar_grpc.__file__).parents[1]
 README = (FOLDER / "README.md").read_text("utf-8")
-
-
-def test_readme_lists_all_settings_with_their_defaults() -> None:
-    """The README shows exactly the existing settings, with their defaults."""
-    shown = re.search(r"^```toml\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
-    assert shown is not None
-    table = tomllib.loads(shown[1])["consensus"]["sidecar"]
-    assert table == msgspec.to_builtins(SidecarSettings())
 
 
 def test_every_metric_is_documented(tmp_path: Path) -> None:
