@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,7 @@ from benchmarks.rig.arms import ETCD_ARM, Arm, start_arm
 from benchmarks.rig.costs import Sample, measure_memory_mib, take_sample
 from benchmarks.rig.peers import GRPC, build_sidecar, is_leader, need, progress
 from benchmarks.rig.report import Result, draw_chart, format_details, format_table
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from benchmarks.rig.work import HttpWork, PythonWork, Server, Work, title_of
 from benchmarks.workloads import ALL_WORK, DEFAULT_WORK
 from raftkv_server.process.python_build import this_python
@@ -128,6 +130,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--together", action="store_true", help="load both at once: steadier CPU times, lower rates")
     parser.add_argument("--details", action="store_true", help="add wake-ups, log entries, syncs and commits")
     parser.add_argument("--chart", type=Path, metavar="FILE", help="also draw the ratios of rates, as SVG")
+    add_steady_option(parser)
     options = parser.parse_args()
     if min(options.starts, options.rounds, options.seconds) <= 0:
         parser.error("--starts, --rounds and --seconds must be above 0")
@@ -145,7 +148,10 @@ def main() -> None:
         for tree in {arm.tree for arm in arms}:
             build_sidecar(tree)
     print(this_python(), flush=True)
-    sections = {engine: compare(arms, engine, workloads, options) for engine, workloads in plan.items()}
+    sections = {
+        engine: measure_steadily(partial(compare, arms, engine, workloads, options), options)
+        for engine, workloads in plan.items()
+    }
     if options.chart:
         options.chart.write_text(draw_chart(sections, arms[1].name), encoding="utf-8")
 

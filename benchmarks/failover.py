@@ -33,6 +33,7 @@ from pathlib import Path
 from benchmarks.rig.impaired_leader import LIMIT_S, impair_leader
 from benchmarks.rig.peers import GRPC, VALUE, answer, etcd, etcd_urls, raftkv
 from benchmarks.rig.processes import command_line, processes
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from raftkv_client import Client, RequestError
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import wait_for
@@ -170,6 +171,17 @@ def compare_impaired(stores: list[str], rounds: int) -> None:
         print(f"| {fault} | {' | '.join(cells)} |", flush=True)
 
 
+def print_pauses(engines: list[str], how: signal.Signals, kills: int) -> None:
+    """Send the leaders of etcd and of each engine the signal `how`, and print how long their clients waited."""
+    rounds = [{peer: fail_leader(peer, how) for peer in ("etcd", *engines)} for _ in range(kills)]
+    for peer, calls in rounds[0].items():
+        for call in calls:
+            seconds = [each[peer][call] for each in rounds]
+            median = statistics.median(seconds)
+            theirs = statistics.median(each["etcd"][call.replace("Python", "Go")] for each in rounds)
+            print(f"{peer}, {call}: {median:.3f} s, {median / theirs:.2f} of etcd's; at worst {max(seconds):.2f} s")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=9, help="number of kills, or of rounds")
@@ -177,6 +189,7 @@ def main() -> None:
     parser.add_argument("--engine", default="", help="only this consensus engine")
     parser.add_argument("--silent", action="store_true", help="stop the leader instead of killing it")
     parser.add_argument("--impaired", action="store_true", help="make the leader slow or half-connected")
+    add_steady_option(parser)
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     engines = [arguments.engine] if arguments.engine else ["sidecar", "pysyncobj"]
@@ -193,13 +206,7 @@ def main() -> None:
             print(f"{engine}: median {statistics.median(seconds):.2f} s, worst {max(seconds):.2f} s")
         return
     how = signal.SIGSTOP if arguments.silent else signal.SIGKILL
-    rounds = [{peer: fail_leader(peer, how) for peer in ("etcd", *engines)} for _ in range(arguments.kills)]
-    for peer, calls in rounds[0].items():
-        for call in calls:
-            seconds = [each[peer][call] for each in rounds]
-            median = statistics.median(seconds)
-            theirs = statistics.median(each["etcd"][call.replace("Python", "Go")] for each in rounds)
-            print(f"{peer}, {call}: {median:.3f} s, {median / theirs:.2f} of etcd's; at worst {max(seconds):.2f} s")
+    measure_steadily(partial(print_pauses, engines, how, arguments.kills), arguments)
 
 
 if __name__ == "__main__":

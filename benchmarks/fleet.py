@@ -17,6 +17,7 @@ import argparse
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
@@ -26,6 +27,7 @@ from benchmarks.rig.costs import read_cpu_s
 from benchmarks.rig.fleet import running_fleet
 from benchmarks.rig.peers import build_sidecar, progress
 from benchmarks.rig.report import format_markdown
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from raftkv_server.process.python_build import this_python
 
 ENGINES: Final = ("sidecar", "pysyncobj")
@@ -95,10 +97,22 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--leases", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
+    add_steady_option(parser)
     options = parser.parse_args()
     if min(options.leases, options.rounds, options.seconds) <= 0:
         parser.error("--leases, --rounds and --seconds must be above 0")
     return options
+
+
+def print_table(cases: list[Case], options: argparse.Namespace) -> None:
+    """Measure each case in every round, and print the results."""
+    samples: dict[str, list[Sample]] = {case.title: [] for case in cases}
+    for number in range(options.rounds):
+        for case in cases:
+            progress(f"round {number + 1}: {case.title}")
+            samples[case.title].append(measure(case, options.leases, options.seconds))
+    progress("")
+    print(format_results(samples))
 
 
 def main() -> None:
@@ -112,14 +126,8 @@ def main() -> None:
 
     cases = [Case(ETCD_ARM, "etcd", over_http=False)]
     cases += [Case(arm, engine, http) for engine in options.engine for http in (False, True) for arm in arms]
-    samples: dict[str, list[Sample]] = {case.title: [] for case in cases}
     print(this_python(), flush=True)
-    for number in range(options.rounds):
-        for case in cases:
-            progress(f"round {number + 1}: {case.title}")
-            samples[case.title].append(measure(case, options.leases, options.seconds))
-    progress("")
-    print(format_results(samples))
+    measure_steadily(partial(print_table, cases, options), options)
 
 
 if __name__ == "__main__":

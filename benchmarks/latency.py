@@ -25,6 +25,7 @@ from benchmarks.rig.large_nodes import Etcd, Member, Raftkv
 from benchmarks.rig.peers import GRPC, Measured, build_sidecar, etcd_grpc, median, python_path
 from benchmarks.rig.processes import cpu_seconds, processes
 from benchmarks.rig.slow_disk import can_simulate_disks, slow_disk
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from raftkv_server.process.python_build import this_python
 from tools.go.programs import ROOT, run_program
 
@@ -74,6 +75,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--starts", type=int, default=5, help="how often each cluster is created")
     parser.add_argument("--rounds", type=int, default=2, help="measurements of each rate in each start")
     parser.add_argument("--seconds", type=float, default=3, help="duration of each measurement")
+    add_steady_option(parser)
     arguments = parser.parse_args(words)
     if min(*arguments.rates, arguments.starts, arguments.rounds, arguments.seconds) <= 0:
         parser.error("--rates, --starts, --rounds and --seconds must be above 0")
@@ -89,8 +91,8 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     return arguments
 
 
-def main() -> None:
-    arguments = parse_arguments()
+def print_table(arguments: argparse.Namespace) -> None:
+    """Measure each server at each rate, and print the results."""
     sides = {store: (store, None) for store in ("etcd", *ENGINES)}
     build_sidecar(ROOT)
     if arguments.before:
@@ -121,6 +123,11 @@ def main() -> None:
         print(f"| {rate:,.0f}/s | {' | '.join(cells)} |")
         cells = [f"{statistics.median(shares[title, rate]):.0%}" for title in sides]
         print(f"| the rig's share of CPU time | {' | '.join(cells)} |")
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    measure_steadily(partial(print_table, arguments), arguments)
 
 
 if __name__ == "__main__":

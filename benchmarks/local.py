@@ -15,12 +15,14 @@ import sys
 import time
 from collections import defaultdict
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks.rig.peers import python_path
 from benchmarks.rig.report import format_spread
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
@@ -154,22 +156,28 @@ def run_round() -> dict[str, dict[str, float]]:
         }
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--before", type=Path, metavar="TREE", help="compare with another copy of the repository")
-    options = parser.parse_args()
-    if options.before:
-        compare_trees(options.before, options.rounds)
-        return
-
-    rounds = [run_round() for _ in range(options.rounds)]
+def compare_stores(round_count: int) -> None:
+    """Measure all four stores, and print the medians."""
+    rounds = [run_round() for _ in range(round_count)]
     stores = [*rounds[0]]
     print(this_python())
     print(f"| | {' | '.join(stores)} |\n|{'---|' * (len(stores) + 1)}")
     for name in rounds[0][stores[0]]:
         medians = (f"{median(each[store][name] for each in rounds):,.1f}" for store in stores)
         print(f"| {name} | {' | '.join(medians)} |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--before", type=Path, metavar="TREE", help="compare with another copy of the repository")
+    add_steady_option(parser)
+    options = parser.parse_args()
+    if options.before:
+        compare_trees(options.before, options.rounds)
+        return
+
+    measure_steadily(partial(compare_stores, options.rounds), options)
 
 
 if __name__ == "__main__":

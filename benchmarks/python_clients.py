@@ -30,6 +30,7 @@ from benchmarks.rig.arms import ETCD_ARM, Arm, start_arm
 from benchmarks.rig.costs import Sample
 from benchmarks.rig.peers import Measured, build_sidecar, is_leader, progress
 from benchmarks.rig.report import Result, format_markdown, format_rate_ratio
+from benchmarks.rig.steadiness import add_steady_option, measure_steadily
 from benchmarks.rig.work import PythonWork, Server
 from raftkv_server.process.python_build import this_python
 from tools.go.programs import ROOT
@@ -145,6 +146,7 @@ def main() -> None:
     parser.add_argument("--only", default="", metavar="REGEX", help="only the workloads whose title matches")
     parser.add_argument("--starts", type=int, default=5, help="how often the clusters are created")
     parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
+    add_steady_option(parser)
     options = parser.parse_args()
     if min(options.starts, options.seconds) <= 0:
         parser.error("--starts and --seconds must be above 0")
@@ -154,7 +156,7 @@ def main() -> None:
 
     build_sidecar(ROOT)
     print(this_python(), flush=True)
-    print(format_results(rows, measure(rows, options.starts, options.seconds)))
+    measure_steadily(lambda: print(format_results(rows, measure(rows, options.starts, options.seconds))), options)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ RUNS = [
     Run("kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8", r"8 ConfigMaps", "kubernetes"),
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
-    Run("local --rounds 1", r"gets/s, four processes.*\d"),
+    Run("local --rounds 1 --steady", r"gets/s, four processes.*\d[^$]*etcd's rate: \d"),
     Run(f"local --before {THIS_TREE} --rounds 1", r"times as many"),
     Run("many_clients --clients 20 --every-s 1 --rounds 1 --seconds 1", r"memory: -?\d+ KiB", "wrk"),
     Run("observability --rounds 1 --requests 64", r"trac.*\d"),

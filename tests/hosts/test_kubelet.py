@@ -1,4 +1,4 @@
-"""`raftkv deploy` and the recipes under "Without Helm" in docs/run/kubernetes.md, under a real kubelet (`kube.sh`)."""
+"""`raftkv deploy`, and the recipes without Helm in docs/run/kubernetes.md, under a real kubelet (`kube.sh`)."""
 
 from __future__ import annotations
 
