@@ -4,8 +4,8 @@
 //     node  <--StateMachine-- sidecar     snapshots, durability     gRPC
 //     node  <-----Frame-----> sidecar     entries, read indexes     the sidecar's standard input
 //
-// docs-boundary.md describes the whole contract: how the processes start and exit, what is checked when, and what each
-// outcome means. The comments here bind both sides.
+// The comments here are the rules of each call, and bind both sides. docs-boundary.md describes how the processes start
+// and exit, and how the calls work together.
 //
 // General rules
 // - Indexes count from 1, terms from 1; 0 means "none" or "not known".
@@ -72,6 +72,13 @@ const (
 	// The response comes when they are applied, however long the node waits for capacity: there is no deadline. The node
 	// skips entries at or below its position. FAILED_PRECONDITION: a gap (`prev_index` above the position), or another
 	// history. After a failure, the sidecar sends the same entries again.
+	//
+	// Only one request is open at a time. It carries at most 256 KiB, or a single larger entry. The sidecar always
+	// continues from `applied` in the response, and calls Handshake first after a failure, so no entry is ever left out.
+	//
+	// If the node accepts no entries for `node_timeout_ms`, the sidecar exits. Meanwhile, a leader tries to transfer
+	// leadership every `node_patience_ms`, if more of the other voters have applied the entries than are still applying
+	// them. Voters that are unreachable or catching up are not counted.
 	Frame_FRAME_APPLY_ENTRIES Frame = 5
 )
 
@@ -1623,6 +1630,10 @@ func (x *SubmitResponse) GetResults() []*SubmitResult {
 // UNKNOWN: the leader did not respond, or its disk failed. If a log has the entry, its term is `position.term` (0: any
 // term); `position.index` is 0. So once this node has applied an entry with a higher term, in order and not by a
 // snapshot, without this one, it will never be applied.
+//
+// The outcome is NOT_APPLIED if the sidecar is not the leader, is transferring leadership, has a full queue, or lost
+// leadership before it appended the entry, and if the entry is corrupt. If the sidecar dies instead of responding, the
+// node reports `unknown`, or `not_applied` if it never sent the entry.
 type SubmitResult struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       Outcome                `protobuf:"varint,1,opt,name=outcome,proto3,enum=consensus.Outcome" json:"outcome,omitempty"`
