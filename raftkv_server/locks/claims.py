@@ -19,7 +19,7 @@ from raftkv_core.commands.typed.keys import CLAIM_BYTES_MAX
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
-from raftkv_server.locks.layout import LEASE_DIGITS_MAX, Claim, HolderInfo, end_of, holding, prefix_of, put_and_list
+from raftkv_server.locks.layout import LEASE_DIGITS_MAX, Claim, HolderInfo, end_of, holding, prefix_of
 from raftkv_server.locks.queue import CLAIMS_MAX, ClaimQueue, QueueTooLong, rank_of, terms_of
 from raftkv_server.locks.waiting import LockQueues
 
@@ -114,13 +114,12 @@ class Claims:
                 # A caller that will not wait fails here with a read, which saves writing and removing a claim.
                 await self._check_free(name, prefix, who, lease)
 
-        # A claim is a key under the lock's prefix, which expires with its lease. One command writes it and lists the
-        # lock's queue.
+        # A claim is a key under the lock's prefix, which expires with its lease.
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         own_info = _with_request_id(who)
         put_claim = commands.op_put(key, msgspec.json.encode(own_info), lease=lease, ttl_ms=ttl_ms)
-        put = asyncio.ensure_future(self._store.propose(put_and_list(put_claim, prefix)))
+        put = asyncio.ensure_future(self._store.propose(self._queues.join_command(put_claim, prefix)))
 
         try:
             # The put must outlive a cancellation, because the cleanup below needs its outcome.

@@ -126,9 +126,12 @@ def put_and_list(put: Operation, prefix: bytes) -> bytes:
 def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
     """Extract a lock's queue, as (key, record) pairs, from the result of a `put_and_list` transaction.
 
-    Returns None if the list may be truncated.
+    Returns None if the list may be truncated, or if the transaction had only the put.
     """
-    _succeeded, (_previous, rows) = outcome.payload
+    _succeeded, (_previous, *listings) = outcome.payload
+    if not listings:
+        return None
+    rows = listings[0]
     return [(key, decode_record(row)) for key, row in rows] if len(rows) < LISTED_MAX else None
 
 

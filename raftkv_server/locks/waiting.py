@@ -1,5 +1,6 @@
 """Lets any number of tasks wait for a lock with one copy of its queue, which one watch keeps current.
 
+    outcome = await store.propose(queues.join_command(put, prefix))
     queue = await queues.read_after_put(prefix, outcome)
     with queues.follow(queue) as followed:
         while rank in followed.queue and followed.queue.is_blocked(terms, rank):
@@ -17,11 +18,12 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Final
 
+from raftkv_core import commands
 from raftkv_core.errors import Compacted, RaftkvError, Unavailable
 from raftkv_core.interfaces.transport import Range, Store
 from raftkv_core.limits import WIDE_BYTES_MAX
 from raftkv_core.values import Outcome
-from raftkv_server.locks.layout import Claim, end_of, listed_claims
+from raftkv_server.locks.layout import Claim, end_of, listed_claims, put_and_list
 from raftkv_server.locks.queue import CLAIMS_MAX, ClaimQueue, QueueTooLong, Rank, Terms, rank_of
 from raftkv_server.locks.wakeups import Wakeups
 
@@ -50,8 +52,18 @@ class LockQueues:
         self._is_patient = is_patient
         self._followed: dict[bytes, FollowedQueue] = {}
 
+    def join_command(self, put: commands.Operation, prefix: bytes) -> bytes:
+        """Build the transaction that adds a claim to a lock's queue. Pass its outcome to `read_after_put`.
+
+        It also lists the queue, unless this process has waiters for the lock, whose watch will report the new claim.
+        """
+        followed = self._followed.get(prefix)
+        if followed is not None and followed.has_waiters:
+            return commands.txn([], [put])
+        return put_and_list(put, prefix)
+
     async def read_after_put(self, prefix: bytes, outcome: Outcome) -> ClaimQueue:
-        """Return a lock's queue as of a successful `put_and_list` with this `outcome`, or later."""
+        """Return a lock's queue as of a successful `join_command` with this `outcome`, or later."""
         rows = listed_claims(outcome)
         if rows is not None:
             return ClaimQueue(prefix, rows, outcome.revision)
@@ -116,6 +128,10 @@ class FollowedQueue:
             # All waiters raise the same object, whose traceback would otherwise grow with each of them.
             raise self._error.with_traceback(None)
         return self._queue
+
+    @property
+    def has_waiters(self) -> bool:
+        return any(self._waiters.values())
 
     @contextmanager
     def use(self, revision: int) -> Iterator[FollowedQueue]:
@@ -240,16 +256,21 @@ class FollowedQueue:
             self._skip_quiet_revisions()
             self._readers.wake_while(lambda revision: revision <= queue.revision)
 
+        if deleted:
+            self._wake_waiters(deleted)
+
+        if queue.first_token != self._announced_token:
+            self._announced_token = queue.first_token
+            self._observers.wake_all()
+
+    def _wake_waiters(self, deleted: list[Claim]) -> None:
+        """Wake the waiters whose claims were `deleted`, and those that these deletions have unblocked."""
         for terms, waiters in [*self._waiters.items()]:
             for claim in deleted:
                 waiters.wake(rank_of(claim))
             waiters.wake_while(partial(self._is_unblocked, terms))
             if not waiters:
                 del self._waiters[terms]
-
-        if queue.first_token != self._announced_token:
-            self._announced_token = queue.first_token
-            self._observers.wake_all()
 
     def _is_unblocked(self, terms: Terms, rank: Rank) -> bool:
         return not self._queue.is_blocked(terms, rank)

@@ -14,7 +14,7 @@ from raftkv_core import commands
 from raftkv_core.errors import Compacted, Overloaded, Unavailable
 from raftkv_core.values import ChangesPage, Outcome
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo, claims, queue, waiting
-from raftkv_server.locks.layout import LISTED_MAX
+from raftkv_server.locks.layout import LISTED_MAX, listed_claims
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 from tests.server.locks.test_claims import claim, keys, on_a_store
@@ -210,6 +210,32 @@ def test_arrivals_at_a_long_queue_read_a_bounded_number_of_rows(monkeypatch, sha
     on_a_store(work)
 
 
+def test_claim_lists_the_queue_only_while_its_worker_has_no_waiter(monkeypatch) -> None:
+    """Listing it for each of eight callers made their lock slower than it was without a shared queue."""
+
+    async def work(store: MachineStore, locks: Claims) -> None:
+        listings = []
+
+        def recorded_listing(outcome: Outcome) -> Any:
+            listings.append(listed_claims(outcome))
+            return listings[-1]
+
+        monkeypatch.setattr(waiting, "listed_claims", recorded_listing)
+        held = await claim(locks)
+        waiters = []
+        for _ in range(3):
+            waiters.append(asyncio.ensure_future(claim(locks)))
+            await asyncio.sleep(0.1)
+        for waiter in waiters:
+            await locks.release("a", held.lease)
+            held = await waiter
+        await locks.release("a", held.lease)
+        assert {(await claim(locks)).key} == keys(store)
+        assert [rows and len(rows) for rows in listings] == [1, 2, None, None, 1]
+
+    on_a_store(work)
+
+
 def test_full_queue_refuses_only_the_newcomer(monkeypatch) -> None:
     """The refused claim is removed, and the waiters are still served."""
     monkeypatch.setattr(queue, "CLAIMS_MAX", 2)
@@ -286,7 +312,7 @@ def test_watch_that_swallows_its_cancellation_still_ends(monkeypatch) -> None:
 
 
 def test_stale_reads_follow_the_release_that_granted_a_lock(monkeypatch) -> None:
-    """The waiter learns of the release from another request's outcome, before any watch has delivered it."""
+    """The waiter learns of the release from another request's read, before any watch has delivered it."""
 
     async def work(store: MachineStore, locks: Claims) -> None:
         floors = []
@@ -304,8 +330,8 @@ def test_stale_reads_follow_the_release_that_granted_a_lock(monkeypatch) -> None
         waiter = asyncio.ensure_future(claim(locks))
         await asyncio.sleep(1)
         released_at = store.apply(commands.delete(held.key)).revision
-        with pytest.raises(Held):
-            await claim(locks, wait_s=1)
+        (oldest,) = await locks.standing("a")
+        await locks.changed("a", oldest.token, wait_s=1)
         await waiter
         assert floors[-1] >= released_at
 

@@ -22,7 +22,7 @@ from raftkv_core.limits import WIDE_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import QUICK_ROWS
-from raftkv_server.locks import CLAIMS_MAX, ClaimQueue, LockQueues, Rank, Terms, put_and_list
+from raftkv_server.locks import CLAIMS_MAX, ClaimQueue, LockQueues, Rank, Terms
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.range_options import key_value
@@ -122,7 +122,7 @@ class Locks:
             granted = await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))
             lease = granted.ID
         key = name + b"/%x" % lease
-        command = put_and_list(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
+        command = self._queues.join_command(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
         put = asyncio.ensure_future(store.propose(command))
 
         has_waited = False
@@ -206,7 +206,7 @@ def _claim_lost_error() -> Refused:
 
 def _previous_create_revision(outcome: Outcome) -> int:
     """Return the create revision of the lock key that the put overwrote; 0 if the key is new."""
-    _succeeded, (previous, _rows) = outcome.payload
+    _succeeded, (previous, *_listings) = outcome.payload
     return 0 if previous is None else decode_record(previous).create_revision
 
 
