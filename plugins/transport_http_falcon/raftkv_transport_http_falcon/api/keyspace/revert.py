@@ -15,6 +15,7 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import Compacted
+from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_server.frontend.revert import RevertPart, find_change, plan_revert, revert_command
@@ -40,7 +41,7 @@ class RevertResource(Resource):
     async def on_get(self, req: Request, resp: Response) -> None:
         """Respond with the changes that reverting one part would make, and the history capacity that they need."""
         binary = wants_msgpack(req)
-        part = await _plan_part(req)
+        part = await _plan_part(req, self._service.node)
 
         def describe() -> dict[str, Any]:
             changes = [
@@ -86,7 +87,7 @@ class RevertResource(Resource):
         timeout_s = query.seconds("timeout_s")
         idempotency_key = req.fields.get(b"idempotency-key")
         try:
-            part = await _plan_part(req)
+            part = await _plan_part(req, self._service.node)
         except Problem as problem:
             # The writes of an earlier attempt may themselves have pushed the older revision out of the history.
             if problem.code == "compacted" and await _was_applied_before(req, idempotency_key, timeout_s):
@@ -119,7 +120,7 @@ def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
     return prefix, above_prefix(prefix)
 
 
-async def _plan_part(req: Request) -> RevertPart:
+async def _plan_part(req: Request, unmetered_store: Store) -> RevertPart:
     """Plan one transaction's worth of a rollback, beginning at the key `start`. Raises Problem, RequestError.
 
     The keys go back from their state at the parameter `revision` (by default the newest) to their state at `to`.
@@ -147,7 +148,9 @@ async def _plan_part(req: Request) -> RevertPart:
         raise Problem(400, "future_revision", detail)
 
     try:
-        return await plan_revert(req.store, start, end, to=to, revision=revision, timeout_s=timeout_s)
+        return await plan_revert(
+            req.store, start, end, to=to, revision=revision, timeout_s=timeout_s, unmetered_store=unmetered_store
+        )
     except Compacted as error:
         raise Problem(410, "compacted", f"{error}. Older data is only in backups") from None
 
