@@ -289,6 +289,26 @@ def test_revoked_permission_closes_dependent_streams(teams):
         list(kept)
 
 
+def test_revoked_permission_of_the_first_waiter_leaves_the_queue_to_another_user(teams):
+    """The first waiter has started the watch that both share. The second is still served when the holder leaves."""
+    store, owner = teams.server.store, teams.client("owner")
+    teams.add("colleague", read=["news"])
+    held = owner("Lock/Lock", name=b"app/l")
+    waiters = []
+    for caller in ("colleague", "owner"):
+        lease = teams.client(caller)("Lease/LeaseGrant", TTL=600).ID
+        key = b"app/l/%x" % lease
+        waiters.append(teams.client(caller).stream("Lock/Lock").send(name=b"app/l", lease=lease, end=True))
+        wait_for(partial(store.record, key), "a claim")
+
+    teams.remove("colleague", write=["app/*"])
+    teams.server.put(b"other")
+    with pytest.raises(Failed, match=DENIED[1]):
+        next(waiters[0])
+    owner("Lock/Unlock", key=held.key)
+    assert next(waiters[1]).key == key
+
+
 def test_expired_token_is_rejected_even_before_it_is_removed_from_the_store(teams, monkeypatch):
     """No command has removed it. It is no token and no password any more, and its watch ends."""
     token = teams.tokens["ending"] = teams.add("reader", ttl_s=3_600)
