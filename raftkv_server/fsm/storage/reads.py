@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final, cast
 
 from raftkv_core.commands.principal import user_of
@@ -441,19 +441,24 @@ def _compacted(revision: int, compacted: int) -> Compacted:
 def _row_at(
     txn: ReadTransaction, storage_key: bytes, newest: bytes | None, revision: int, compacted: int
 ) -> bytes | None:
-    """Return a key's record at `revision`, or None if it did not exist, by undoing its later changes one by one.
-
-    `newest` is the key's current record, or None. Each change holds the record that it replaced (its preimage), and
-    the position of the key's previous change.
-    """
-    row = newest
-    if row is not None:
-        change_revision, sub = change_that_made(row)
+    """Return a key's record at `revision`, or None if it did not exist. `newest` is its current record, or None."""
+    if newest is not None:
+        last_change = change_that_made(newest)
     else:
         tombstone = get_or_verify_absence(txn, "tombstones", storage_key)
-        change_revision, sub = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+        last_change = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+    return _undo_changes(txn, newest, last_change, max(revision, compacted))
 
-    while change_revision > revision and change_revision > compacted:
+
+def _undo_changes(
+    txn: ReadTransaction, row: bytes | None, last_change: tuple[int, int], revision: int
+) -> bytes | None:
+    """Return a key's record at `revision`, given its current `row` and the position of its `last_change`.
+
+    Each change holds the record that it replaced (its preimage), and the position of the key's previous change.
+    """
+    change_revision, sub = last_change
+    while change_revision > revision:
         change_row = txn.get("changes", change_key(change_revision, sub))
         if change_row is None:
             raise StorageDamaged(f"the store is inconsistent: change {change_revision}.{sub} is missing")
@@ -472,30 +477,31 @@ def _rows_at(
     reverse: bool,
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the rows of a range at `revision`, in order, given its newest rows. This includes keys that have
-    been deleted since."""
-    compacted = read_state(txn).compacted
+    been deleted since. `revision` must not be compacted."""
     as_stored = revision.to_bytes(8, "big")
-    for storage_key, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
-        if newest is not None and newest[_MOD_REVISION] <= as_stored:
-            yield storage_key, newest
-            continue
-
-        row = _row_at(txn, storage_key, newest, revision, compacted)
+    tombstones = txn.scan("tombstones", *bounds, reverse=reverse)
+    for (storage_key, stored), is_deleted in _merge(live, tombstones, reverse):
+        if is_deleted:
+            row = _undo_changes(txn, None, decode_pointer(stored), revision)
+        elif stored[_MOD_REVISION] > as_stored:
+            row = _undo_changes(txn, stored, change_that_made(stored), revision)
+        else:
+            row = stored
         if row is not None:
             yield storage_key, row
 
 
 def _merge(
     live: Iterator[tuple[bytes, bytes]], dead: Iterator[tuple[bytes, bytes]], reverse: bool
-) -> Iterator[tuple[bytes, bytes | None]]:
-    """Merge sorted live rows and tombstones by key, yielding None as the row of a deleted key."""
+) -> Iterator[tuple[tuple[bytes, bytes], bool]]:
+    """Merge sorted live rows and tombstones by key. Yield each, and whether it is a tombstone."""
     next_live = next(live, None)
-    for storage_key, _pointer in dead:
+    for tombstone in dead:
         # First yield the live rows that precede this tombstone in scan order.
-        while next_live is not None and (next_live[0] < storage_key) is not reverse:
-            yield next_live
+        while next_live is not None and (next_live[0] < tombstone[0]) is not reverse:
+            yield next_live, False
             next_live = next(live, None)
-        yield storage_key, None
+        yield tombstone, True
     if next_live is not None:
-        yield next_live
-        yield from live
+        yield next_live, False
+        yield from zip(live, repeat(False))
