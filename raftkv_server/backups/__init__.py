@@ -10,9 +10,9 @@ merge_backup(full, increments, path)                # one ordinary backup file a
 verify_backup(path, folder)                         # restore it, and count what is there
 """
 
+from raftkv_server._util.backup_destination import refuse_special_file
 from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server._util.scratch_folders import scratch_folder
-from raftkv_server.backups.destination import refuse_special_file
 from raftkv_server.backups.incremental import BackupGap, Follower, FullBackup
 from raftkv_server.backups.key_reader import read_records
 from raftkv_server.backups.merge import merge_backup

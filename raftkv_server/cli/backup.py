@@ -18,8 +18,8 @@ from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_server._util.backup_destination import refuse_special_file
 from raftkv_server._util.scratch_folders import scratch_folder
-from raftkv_server.backups.destination import refuse_special_file
 from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
