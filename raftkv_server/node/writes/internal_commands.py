@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv_core.values import Outcome
 
-__all__ = ["InternalCommands", "Propose"]
+__all__ = ["TIMEOUT_S", "InternalCommands", "Propose"]
 
 TIMEOUT_S: Final = 10.0
 
@@ -24,8 +24,14 @@ class InternalCommands:
         self._timeout_s = timeout_s
         self.in_flight = 0
 
-    def send(self, command: bytes, on_applied: Callable[[Outcome], None] = lambda _outcome: None) -> None:
-        """Propose a command, ignoring failures.
+    def send(
+        self,
+        command: bytes,
+        on_applied: Callable[[Outcome], None] = lambda _outcome: None,
+        *,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Propose a command, ignoring failures. `timeout_s` replaces the task's usual timeout.
 
         `on_applied` gets the outcome, which may be a rejection, once the command no longer counts as in flight.
         """
@@ -36,4 +42,4 @@ class InternalCommands:
                 on_applied(outcome.result())
 
         self.in_flight += 1
-        self._propose(command, self._timeout_s).add_done_callback(ended)
+        self._propose(command, self._timeout_s if timeout_s is None else timeout_s).add_done_callback(ended)
