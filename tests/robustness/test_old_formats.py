@@ -99,9 +99,19 @@ def test_cluster_on_an_old_format_is_upgraded_node_by_node(nodes: Nodes, old_for
 
 
 def test_new_cluster_serves_once_a_majority_is_up(nodes: Nodes) -> None:
-    """It takes a request that only the newer formats know, and the third member catches up later."""
+    """The third member only confirms that it is in no cluster, and stops before it can report its formats. The
+    others take a request that only the newer formats know, and the third catches up later."""
     one, two, three = members = nodes.make("node1", "node2", "node3")
     form_cluster(*members)
+    one.start(wait=False)
+    three.start(wait=False)
+
+    def waits_only_for_node2() -> bool:
+        waits = [line for line in one.output().splitlines() if "waiting_for=" in line]
+        return bool(waits) and "'node3'" not in waits[-1]
+
+    wait_for(waits_only_for_node2, "the response of node3", PATIENCE_S)
+    assert three.stop() == 0, three.output()
     start_all(one, two, deadline_s=PATIENCE_S)
     quota = two.served("PUT", "/v1/quotas?prefix=a", b'{"keys_max": 1}', {"Content-Type": "application/json"})
     assert (quota.status, two.status()["format"]) == (204, BASE_FORMAT)
@@ -124,7 +134,7 @@ def test_member_of_an_old_release_that_is_gone_blocks_writes_until_it_is_removed
     assert "`raftkv members remove node3`" in refusal()
     assert one.get("key") == b"real"
 
-    raftkv("members", "remove", "node3", "--yes", "--url", f"http://{one.management}", check=True)
+    raftkv("members", "remove", "node3", "--url", f"http://{one.management}", check=True)
     one.put("key", b"later")
     wait_until_equal([one, two])
     assert (two.get("key"), two.status()["format"]) == (b"later", BASE_FORMAT)
