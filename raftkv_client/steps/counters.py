@@ -92,6 +92,7 @@ def _check_sum(key: Data, value: int, delta: int, *, at_most: int | None, at_lea
         limit = f"below {at_least}"
     else:
         return
-    error = LimitExceeded(f"{key!r} is {value}, so adding {delta} would take it {limit}", code="limit_exceeded")
+    message = f"{key!r} is {value}, so after adding {delta} it would be {limit}"
+    error = LimitExceeded(message, code="limit_exceeded")
     error.details = {"value": value}
     raise error

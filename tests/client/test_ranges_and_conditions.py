@@ -8,6 +8,7 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest
 from raftkv_client.transactions import compare, delete, get, put, unchanged
+from raftkv_core import commands
 from raftkv_testing.deployment import DEADLINE_S
 
 
@@ -83,6 +84,24 @@ def test_unchanged_notices_every_kind_of_change_below_its_prefix(db, change):
     assert not db.txn([unchanged("a/", since=since)], [put("result", "second")])
     assert not db.txn([unchanged("a/", since=since)])
     assert db.txn([unchanged("a/", since=changed)], [get("result")]).results[0][0].text == "first"
+
+
+def test_unchanged_fails_once_its_revision_is_compacted(served, db):
+    """The history could no longer show a deletion. The compacted revision itself is still a valid `since`."""
+    since = db.put("a0", "first")
+    compacted = db.put("a0", "second")
+    assert db.txn([unchanged("a/", since=since)])
+    served.call(lambda: served.store.apply(commands.compact(compacted)))
+    assert not db.txn([unchanged("a/", since=since)], [put("result", "")])
+    assert db.get("result") is None
+    assert db.txn([unchanged("a/", since=compacted)])
+
+
+def test_unchanged_with_an_empty_prefix_covers_all_keys(db):
+    since = db.put("z", "")
+    assert db.txn([unchanged("", since=since)])
+    db.delete("z")
+    assert not db.txn([unchanged("", since=since)])
 
 
 def test_condition_holds_for_every_key_of_a_range(db):
