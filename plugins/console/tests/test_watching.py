@@ -5,8 +5,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 from plugins.console.tests.driving import IN_A_BROWSER, Store, Tab, expect
+from raftkv_testing.deployment import DEADLINE_S
 
 pytestmark = IN_A_BROWSER
 
@@ -56,11 +58,16 @@ def test_revoking_a_lease_passes_its_lock_to_the_next_waiter(tab: Tab, store: St
     shared = store.ask("POST", "/v1/leases?ttl_s=900").json()["lease"]
     assert store.ask("PUT", f"/v1/kv/reports/progress?lease={shared}", b"40%").status == 204
     store.ask("POST", "/v1/elections/scheduler?ttl_s=600&holder=worker-3")
-    with ThreadPoolExecutor() as pool:
+    # The list of leases names the locks too.
+    claims = tab.main.locator(".claims tr")
+    report = claims.filter(has_text="nightly-report").get_by_role("cell")
+    with ThreadPoolExecutor() as pool, ExitStack() as cleanup:
+        # If the test fails, this lets the waiter return, which the pool waits for.
+        cleanup.callback(store.ask, "DELETE", f"/v1/leases/{lease}")
         waiter = pool.submit(store.ask, "POST", "/v1/locks/nightly-report?ttl_s=900&wait_s=280&holder=worker-2")
         tab.go("locks")
-        expect(tab.row("nightly-report").get_by_role("cell")).to_contain_text(["", "worker-1", "ago", "worker-2"])
-        expect(tab.row("scheduler")).to_contain_text("worker-3")
+        expect(report).to_contain_text(["", "worker-1", "ago", "worker-2"])
+        expect(claims.filter(has_text="scheduler")).to_contain_text("worker-3")
         tab.inspect("locks")
         tab.press(f"Revoke lease {shared}")
         expect(tab.page.get_by_role("dialog")).to_contain_text("the key reports/progress")
@@ -69,9 +76,9 @@ def test_revoking_a_lease_passes_its_lock_to_the_next_waiter(tab: Tab, store: St
         expect(tab.page.get_by_role("dialog")).to_contain_text("its claim on the lock nightly-report")
         tab.inspect("question")
         tab.press("Revoke lease")
-        assert waiter.result().json()["holder"] == "worker-2"
+        assert waiter.result(DEADLINE_S).json()["holder"] == "worker-2"
     assert store.get("reports/progress") == b"40%"
-    expect(tab.row("nightly-report").get_by_role("cell")).to_contain_text(["", "worker-2", "ago", "nobody"])
+    expect(report).to_contain_text(["", "worker-2", "ago", "nobody"])
 
 
 def test_team_sees_only_what_its_token_permits(open_tab: Callable[[str], Tab], store: Store) -> None:
