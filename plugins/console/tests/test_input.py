@@ -104,3 +104,13 @@ def test_import_refuses_what_would_not_read_back_as_the_same_settings(tab, store
         tab.field("Store each setting as JSON, so that text keeps its quotes").set_checked(is_typed)
         tab.press("Preview")
         tab.shows(cause)
+
+
+def test_prefix_of_a_permission_opens_as_a_folder(open_tab, store):
+    """The prefix of a team's locks has no final slash, and must not get one."""
+    lease = store.ask("POST", "/v1/locks/red/listed?ttl_s=900", name="red").json()["lease"]
+    tab = open_tab(store.url).sign_in(store.tokens["red"])
+    tab.go("keys?prefix=locks/")
+    tab.follow("red%2F")
+    tab.shows("listed/")
+    store.ask("DELETE", f"/v1/leases/{lease}")

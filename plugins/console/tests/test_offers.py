@@ -33,13 +33,14 @@ def test_history_of_a_key_masks_secrets(tab, store):
 
 
 def test_limited_user_may_revoke_only_its_own_living_leases(open_tab, store, tab):
-    """An admin's list of leases names their owners and what they hold."""
+    """An admin's list of leases names their users and what they hold."""
     own = store.ask("POST", "/v1/locks/red/own?ttl_s=900", name="red").json()["lease"]
     foreign = store.ask("POST", "/v1/locks/red/foreign?ttl_s=900", name="deploy").json()["lease"]
     tab.go("locks")
     expect(tab.main.locator(".leases tr", has_text=foreign)).to_contain_text(
         "deployits claim on the lock red/foreign"
     )
+    expect(tab.main.locator(".leases tr", has_text=foreign).locator('[data-title="Used by"]')).to_have_text("deploy")
     tab.inspect("leases")
 
     team = open_tab(store.url).sign_in(store.tokens["red"])

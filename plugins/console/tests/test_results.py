@@ -69,7 +69,7 @@ def test_large_delete_is_one_entry_in_history_and_can_be_restored(tab, store):
             db.txn(then=[delete(key) for key in keys[first : first + 100]])
         tab.go("history")
         expect(tab.main.locator(".page > .timeline > li")).to_have_count(1)
-        tab.shows("probably one change")
+        tab.shows("at least 1,905 keys, probably one change")
         tab.inspect("batch")
         tab.press("Restore the folder to before it…")
         tab.press("Restore the folder")
@@ -77,3 +77,12 @@ def test_large_delete_is_one_entry_in_history_and_can_be_restored(tab, store):
         tab.press("Restore")
         tab.shows("Restored 2,305 keys")
         assert [entry.key for entry in db.range("bulk/")] == keys
+
+
+def test_edit_after_a_large_import_keeps_its_own_entry_in_history(tab, store):
+    """It is not taken for the import's last transaction, if its key, its folder or its writer does not fit."""
+    for folder, edited, user in (("a", "a/010", "ops"), ("b", "c/url", "ops"), ("d", "d/url", "deploy")):
+        store.put_many([f"apart/{folder}/{number:03}" for number in range(120)])
+        revision = store.put(f"apart/{edited}", "edited", name=user)
+        tab.go(f"history?prefix=apart/&before={revision + 1}")
+        expect(tab.main.get_by_role("heading", level=2).first).to_have_text(f"Revision {revision}")

@@ -1,5 +1,5 @@
 // Recognises a change of many keys that took several transactions, such as the deletion of a large folder. The store
-// does not record that they belong together, so this is a guess from their sizes and kinds.
+// does not record that they belong together, so this is a guess from their sizes, kinds, writers and keys.
 
 import { readLatest } from "./changes.js";
 
@@ -11,9 +11,30 @@ function kindsOf(writes) {
   return `${has(true)} ${has(false)}`;
 }
 
+/** Returns the user who made a revision, or undefined. A change event names that user only for a put. */
+function writerOf(writes) {
+  return writes.find(({ wanted }) => wanted.writer)?.wanted.writer;
+}
+
+function lastKeyOf(writes) {
+  const keys = writes.map(({ key }) => key);
+  return keys.sort().at(-1);
+}
+
+/** Whether the revision `newer` goes on in the folder of `older`, beyond its last key. */
+function continues(older, newer) {
+  const folder = commonFolder([older]);
+  const [[, writes], [, newerWrites]] = [older, newer];
+  return newerWrites.every(({ key }) => key.startsWith(folder)) && lastKeyOf(newerWrites) > lastKeyOf(writes);
+}
+
 /** Whether a revision is the part before `newer`. Only the last part of a change may be small. */
-function precedes([, writes], [, newerWrites]) {
-  return writes.length >= FULL_PART_KEYS_MIN && kindsOf(writes) === kindsOf(newerWrites);
+function precedes(older, newer) {
+  const [[, writes], [, newerWrites]] = [older, newer];
+  const isAlike = kindsOf(writes) === kindsOf(newerWrites) && writerOf(writes) === writerOf(newerWrites);
+  if (writes.length < FULL_PART_KEYS_MIN || !isAlike) return false;
+  // Otherwise, any edit after a large change would be folded into that change.
+  return newerWrites.length >= FULL_PART_KEYS_MIN || continues(older, newer);
 }
 
 /** Splits `[revision, writes]` pairs, newest first, into lists that each hold the parts of one change. */

@@ -1,4 +1,4 @@
-// Reads what the list of leases lacks: each lease's keys and owner.
+// Reads what the list of leases lacks: each lease's keys, and who uses it.
 
 import { get } from "./api.js";
 import { field } from "./bytes.js";
@@ -18,15 +18,18 @@ export async function readOwnLeases(signal) {
   return leases;
 }
 
-/** Fetches `{keys, owner}` for a lease. The API does not name the owner, but the writer of a key must own its lease. */
+/**
+ * Fetches `{keys, writer}` for a lease. The API does not name its owner. The writer of its first key is that owner, or
+ * an admin.
+ */
 async function readContents(lease, signal) {
   const keys = (await get(`/v1/leases/${lease}`, {}, signal)).keys.map((row) => field(row, "key"));
   if (!keys.length) return { keys };
   const { rows } = await get("/v1/kv", { start: keys[0], end: `${keys[0]}\0` }, signal);
-  return { keys, owner: rows[0]?.writer };
+  return { keys, writer: rows[0]?.writer };
 }
 
-/** The keys and owners of the listed leases. Each needs requests of its own, so only a few are fetched at a time. */
+/** The keys and writers of the listed leases. Each needs requests of its own, so only a few are fetched at a time. */
 export class LeaseContents {
   #known = new Map();
 

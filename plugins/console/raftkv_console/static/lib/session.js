@@ -67,7 +67,8 @@ export function mayUsePrefix(right, prefix) {
  * prefix that one of the user's permissions names stays as it is, because the console lists it as a folder.
  */
 export function folderOf(name) {
-  const isFolder = name === "" || name.endsWith("/") || ownFolders().includes(name);
+  const isPermitted = rules().some((rule) => rule.isPrefix && rule.start === name);
+  const isFolder = name === "" || name.endsWith("/") || isPermitted;
   return isFolder ? name : `${name}/`;
 }
 

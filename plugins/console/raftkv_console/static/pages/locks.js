@@ -119,11 +119,11 @@ function heldBy(lease, contents) {
 }
 
 function leasesTable(leases, contents, endButton) {
-  const titles = ["Id", "Owner", "Holds", "Time left", "Time to live", "Lease"];
+  const titles = ["Id", "Used by", "Holds", "Time left", "Time to live", "Lease"];
   const rows = leases.map(({ lease, left_s: left, ttl_s: ttl }) =>
     tableRow(titles, [
       link(href("locks", { lease }), lease, "key"),
-      (me.admin ? contents.of(lease)?.owner : me.name) ?? muted("–"),
+      (me.admin ? contents.of(lease)?.writer : me.name) ?? muted("–"),
       heldBy(lease, contents.of(lease)),
       [el("progress", { value: left, max: ttl, "aria-hidden": "true" }), span(left)],
       span(ttl),

@@ -67,8 +67,11 @@ function revisionCard([revision, writes], prefix, whenSeen, signal) {
   return el("li", { class: toneOf(writes) }, card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX)));
 }
 
-/** Renders one card for the revisions of a large change, with their own `cards` folded into it. */
-function batchCard(batch, cards, prefix, signal) {
+/**
+ * Renders one card for the revisions of a large change, with their own `cards` folded into it. `mayBeCut` means that
+ * the change may have more revisions on the next page.
+ */
+function batchCard(batch, cards, { prefix, mayBeCut }, signal) {
   const outcome = el("div", { class: "outcome" });
   const writes = batch.flatMap(([, each]) => each);
   const showEarlierFolder = () =>
@@ -81,7 +84,7 @@ function batchCard(batch, cards, prefix, signal) {
     "div",
     { class: "card-head" },
     el("h2", {}, `Revisions ${batch.at(-1)[0]} to ${batch[0][0]}`),
-    muted(`${count(writes.length, "key")}, probably one change`),
+    muted(`${mayBeCut ? "at least " : ""}${count(writes.length, "key")}, probably one change`),
     el("span", { class: "end" }, mayRestore && button("Restore the folder to before it…", showEarlierFolder)),
   );
   const summary = el("summary", {}, `Its ${count(batch.length, "transaction")}`);
@@ -107,7 +110,8 @@ export async function latestChanges(prefix, { before, jobs }, signal) {
   const whenSeen = lazily(signal);
   const cards = batchesOf(revisions).map((batch) => {
     const parts = batch.map((each) => revisionCard(each, prefix, whenSeen, signal));
-    return parts.length === 1 ? parts[0] : batchCard(batch, parts, prefix, signal);
+    const mayBeCut = older && batch.at(-1) === revisions.at(-1);
+    return parts.length === 1 ? parts[0] : batchCard(batch, parts, { prefix, mayBeCut }, signal);
   });
   const withJobs = link(href("history", { prefix, before, jobs: true }), "Show them");
   const end = older

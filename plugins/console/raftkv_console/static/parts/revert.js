@@ -4,7 +4,7 @@ import { get, newIdempotencyKey, paced, request } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { count, number } from "../lib/format.js";
-import { href, query } from "../lib/routes.js";
+import { go, href, query } from "../lib/routes.js";
 import { mayUsePrefix } from "../lib/session.js";
 import { MISSING, versionOf } from "../lib/store.js";
 import { attempt, load, succeed } from "./outcomes.js";
@@ -104,12 +104,17 @@ function planView(prefix, to, plan, problem) {
     const question = `Restore all keys${prefix && ` that begin with ${shown(prefix)}`} to revision ${to}?`;
     if (!(await confirm(question, "Restore", consequences(plan)))) return;
     await attempt(problem, async () => {
-      await write();
+      await write().catch((error) => {
+        // The plan is outdated, so every further attempt with it would fail too.
+        if (error.code === "precondition_failed") restore.replaceWith(button("Compare again", () => go(), "primary"));
+        throw error;
+      });
       const before = link(href("history", { prefix, revision: plan.revision }), `revision ${plan.revision}`);
       const undoing = el("p", {}, "The history keeps the state before this restore, as ", before, ".");
       succeed(problem, href("keys", { prefix }), `Restored ${count(plan.total, "key")}`, undoing);
     });
   };
+  const restore = button("Restore the folder", bringBack, "primary");
   const mayWrite = mayUsePrefix("write", prefix);
   if (mayWrite && !plan.fits) {
     const remedy = "An admin can raise history_revisions and history_bytes with raftkv settings.";
@@ -123,7 +128,7 @@ function planView(prefix, to, plan, problem) {
   const hidden = plan.total - plan.changes.length;
   return card(
     "Changes since",
-    [progress, mayWrite && plan.fits && hasRoom && button("Restore the folder", bringBack, "primary")],
+    [progress, mayWrite && plan.fits && hasRoom && restore],
     plan.changes.map(changeRow),
     (hidden > 0 || leased) &&
       el(
