@@ -90,7 +90,7 @@ def test_more_clock_drift_shortens_the_lease() -> None:
 
 @on_rig
 async def test_read_index_request_from_a_voter_confirms_leadership(rig: Rig) -> None:
-    """A request with the leader's term needs no heartbeat round. Release 0.1.6 sends no term."""
+    """A request with the leader's term needs no heartbeat round. One with any other term does."""
     term = await rig.lead()
     last = rig.engine.log.last_index
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, last))

@@ -32,6 +32,18 @@ def test_admin_env_still_works_after_its_folder_is_moved(folder):
     assert {read_admin_env(moved, each)["RAFTKV_CA_FILE"] for each in ("sh", "bash")} == {str(moved / "ca.pem")}
 
 
+def test_admin_env_of_an_old_release_is_refused_with_a_remedy_that_works(folder):
+    """It does not define the variable that a new path would use."""
+    (environment := folder / "admin.env").write_text(f"export RAFTKV_CA_FILE={folder}/ca.pem\n")
+    before = contents(folder)
+    refused = said_here("init", folder, "--rotate-backup-key")
+    assert (refused.returncode, "Move that file aside" in " ".join(refused.stderr.split())) == (2, True)
+    assert contents(folder) == before
+    environment.unlink()
+    init(folder, "--update")
+    init(folder, "--rotate-backup-key")
+
+
 def test_rotation_is_refused_with_a_stale_or_missing_backup_key(folder):
     """A stale key does not become the recipient again. A lost key can still be replaced."""
     stale = (key := folder / "backup.key").read_bytes()
