@@ -17,7 +17,7 @@ from raftkv_server.locks import Claim, Claims, Held, HolderInfo, claims, queue, 
 from raftkv_server.locks.layout import LISTED_MAX, listed_claims
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
-from tests.server.locks.test_claims import claim, keys, on_a_store
+from tests.server.locks.support import claim, keys, on_a_store
 
 FOREVER_S = 1e6
 SETTLE_S = 30.0
