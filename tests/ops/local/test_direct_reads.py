@@ -153,6 +153,7 @@ def test_direct_get_waits_until_the_log_is_replayed(tmp_path: Path, monkeypatch:
             replaying.setattr(barrier, "reach", fail_as_during_replay)
             wait_for(lambda: direct(db, b"key") or len(barriers) > 1, "two attempts to open a view")
             assert direct(db, b"key") is None
+            assert embedded_node(db).direct_reads._view is None
             assert set(barriers) == {"linearizable"}
         assert wait_for(lambda: direct(db, b"key"), "a direct get")[0].text == "acknowledged"
 
