@@ -83,7 +83,8 @@ def fetch_interpreter(version: tuple[int, int], environ: Mapping[str, str]) -> I
         raise RuntimeError(f"Python {dotted(version)} is missing: install it, or micromamba to fetch it with")
     print(f"==> Downloading Python {dotted(version)} from conda-forge to {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)  # remove the remains of an interrupted download
-    options = ["--yes", "--quiet", "--prefix", str(prefix), "--override-channels", "--channel", "conda-forge"]
+    # The program retries a failed download by itself. With --quiet, micromamba would not say why it gave up.
+    options = ["--yes", "--prefix", str(prefix), "--override-channels", "--channel", "conda-forge"]
     done = subprocess.run(  # noqa: S603 - our own command line
         [conda, "create", *options, f"python={dotted(version)}"],
         env=environ,
