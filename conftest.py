@@ -15,7 +15,7 @@ pytest_plugins = [
     "raftkv_testing.plugin",  # reports what each contract suite has checked
     "tests.support.syncs",  # the fixture `syncs`, which records disk syncs
     "tools.testing.suites",  # the option --suite; without a path or a name, pytest runs the suite `quick`
-    "tools.testing.skips",  # the mark `needs`; any other skip fails the run
+    "tools.testing.skips",  # the mark `needs` skips a test that lacks a program; any other skip fails the run
     "tools.testing.leaked_processes",  # a process that a test leaves running fails the run
     "tools.testing.environment",  # the signals, variables and folders of the tests and their nodes
     "tools.testing.speedups",

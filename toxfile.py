@@ -1,9 +1,14 @@
-"""Adapts tox to the machine. tox loads this file by itself; what the environments run is all in tox.ini."""
+"""Adapts tox to the machine, and reports the tests that it had to skip there.
+
+tox loads this file by itself. What the environments run is all in tox.ini.
+"""
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
+import re
 import subprocess
 import sys
 import time
@@ -17,11 +22,15 @@ from tools.testing.interpreters import SUPPORTED, dotted, fetch_interpreter, fin
 
 if TYPE_CHECKING:
     from tox.config.sets import ConfigSet, EnvConfigSet
+    from tox.execute import Outcome
     from tox.session.state import State
+    from tox.tox_env.api import ToxEnv
 
 RUN_COMMANDS: Final = ("run", "r", "run-parallel", "p", "legacy", "le")
 """The commands of tox that create and run environments. `tox` alone is `legacy`."""
 HEARTBEAT_INTERVAL_S: Final = 50
+SKIP_LINE: Final = re.compile(r"SKIPPED\S* \[(?P<count>\d+)\] \S+ (?P<reason>[^\r\n]+)")
+"""A line of pytest's summary. On a terminal, a colour code follows its first word."""
 
 
 @impl
@@ -50,6 +59,14 @@ def tox_add_env_config(env_conf: EnvConfigSet, state: State) -> None:
     elif sys.version_info[:2] not in SUPPORTED:
         # The folder `constraints` has no pins for this Python.
         env_conf.loaders.insert(0, MemoryLoader(constraints=""))
+
+
+@impl
+def tox_after_run_commands(tox_env: ToxEnv, exit_code: int, outcomes: list[Outcome]) -> None:  # noqa: ARG001 - as above
+    """Repeat pytest's skips below tox's summary, which says "OK" even if an environment skipped all its tests."""
+    for outcome in outcomes:
+        for skip in SKIP_LINE.finditer(outcome.out):
+            atexit.register(print, f"  {tox_env.name}: {skip['count']} skipped: {skip['reason']}")
 
 
 def selected_environments(state: State) -> set[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from configparser import ConfigParser
 from contextlib import closing
 from pathlib import Path
 
@@ -10,16 +9,14 @@ import pytest
 
 from raftkv_client import Client
 from tests.support.cluster import PATIENCE_S, Nodes
+from tests.support.plugin_matrix import read_engine_pairs
 
 QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar")}
 
 
 def pairs():
     """Yield the pairs of the plugin matrix in tox.ini."""
-    tox = ConfigParser(interpolation=None)
-    tox.read(Path(__file__).parents[2] / "tox.ini")
-    for environment in tox["tox"]["env_list"].split():
-        storage, consensus = environment.split("-")
+    for storage, consensus in read_engine_pairs():
         marks = [] if (storage, consensus) in QUICK else [pytest.mark.long]
         yield pytest.param(storage, consensus, marks=marks)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from configparser import ConfigParser
@@ -11,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.plugin_matrix import read_engine_pairs
 from tools.testing.interpreters import SUPPORTED
 
 ROOT = Path(__file__).resolve().parents[2]
 TOX_INI = ConfigParser(interpolation=None)
 TOX_INI.read(ROOT / "tox.ini")
-PAIRS = TOX_INI["tox"]["env_list"].split()
 
 
 def run_tox(*arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -34,9 +35,14 @@ def list_environments(*options: str) -> set[str]:
 def test_each_engine_of_the_matrix_selects_its_own_tests() -> None:
     """Without its line in `set_env`, the environments of a new engine would test the default engine."""
     lines = TOX_INI["testenv"]["set_env"].splitlines()
-    for storage, consensus in (pair.split("-") for pair in PAIRS):
+    for storage, consensus in read_engine_pairs():
         assert f"{storage}: STORAGE = {storage}" in lines
         assert f"{consensus}: CONSENSUS = {consensus}" in lines
+
+
+def test_label_matrix_has_all_pairs_of_engines() -> None:
+    """tox cannot refer to `env_list` in a label, so a new engine could be missing from `make matrix`."""
+    assert f"matrix = {TOX_INI['tox']['env_list']}," in TOX_INI["tox"]["labels"]
 
 
 def test_each_file_with_install_tests_has_an_environment() -> None:
@@ -69,6 +75,19 @@ def test_missing_python_fails_with_a_remedy(tmp_path: Path) -> None:
     assert done.returncode != 0
     assert "is missing: install it, or micromamba" in done.stdout
     assert f"{environment}: FAIL" in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("colour", ["no", "yes"])
+def test_skipped_tests_are_listed_below_the_summary(tmp_path: Path, colour: str) -> None:
+    """An environment whose only test was skipped passes, but the last line gives the reason."""
+    test_file = tmp_path / "test_it.py"
+    test_file.write_text("import pytest\ndef test_it(): pytest.skip('needs Helm')")
+    command = shlex.join([sys.executable, "-m", "pytest", "-rs", f"--color={colour}", str(test_file)])
+    overrides = ["-x", f"testenv:go.commands={command}", "-x", "testenv:go.allowlist_externals=*"]
+    done = run_tox("run", "-e", "go", "--workdir", str(tmp_path / "tox"), *overrides)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1] == "  go: 1 skipped: needs Helm"
 
 
 @pytest.mark.long
