@@ -53,7 +53,9 @@ def test_missing_python_version_is_downloaded_once(tmp_path: Path) -> None:
     environ = {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)}
     with pytest.raises(RuntimeError, match="install it, or micromamba"):
         fetch_interpreter((3, 14), environ)
-    conda = fake_python(tmp_path / "bin/micromamba", 'case "$*" in *--quiet*) ;; *) echo no channel >&2; esac; exit 1')
+    conda = fake_python(
+        tmp_path / "bin/micromamba", 'case "$*" in *--quiet*) ;; *) echo no channel >&2; esac; exit 1'
+    )
     with pytest.raises(RuntimeError, match="no channel"):
         fetch_interpreter((3, 14), environ)
     path = tmp_path / ".cache/raftkv-pythons/3.14/bin/python3.14"
