@@ -137,6 +137,9 @@ class RaftNodeServicer(object):
         """Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
         each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
         cluster without this node, would bootstrap one with other members, or knows this node with another data directory.
+
+        A sidecar responds to that question even before Start. Members that bootstrap all write the same first entry. A
+        node that has no log and does not bootstrap waits until a leader contacts it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -206,6 +209,18 @@ class RaftNodeServicer(object):
 
     def Change(self, request, context):
         """Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
+
+        Only one change runs at a time. After UNKNOWN, list the members to find out what happened.
+
+        To add a member, the leader waits up to ten seconds for the new node, and adds it as a learner. It makes the
+        learner a voter once one round of catching up takes at most a second. It removes the learner again if time runs
+        out, or if the learner has responded to no probe for ten seconds, or for three times `peer_timeout_ms` if that is
+        longer. A silent learner stays while TCP shows that it is still receiving its snapshot.
+
+        To transfer leadership, the leader waits until the named member has the whole log, while writes continue. If no
+        member is named, it asks the one with the longest log first. Writes pause for at most five seconds. A member has
+        half of `election_timeout_ms` to respond, but at least 500 ms, or all of that timeout if it is shorter. Near the
+        request's deadline, the check of a member's log gets half of the remaining time, but at least 150 ms.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,6 +230,9 @@ class RaftNodeServicer(object):
         """Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never campaigns and
         declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come
         before or after Start, and may be repeated.
+
+        The node repeats this call to every later sidecar, and stops a sidecar that it cannot reach. The only member of a
+        cluster continues to lead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,6 +241,8 @@ class RaftNodeServicer(object):
     def StepDown(self, request, context):
         """Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
         votes. Has no effect on a follower or on the only voter.
+
+        The sidecar withholds its heartbeats, entries and vote requests for `abstain_ms` plus two heartbeat timeouts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,6 +251,10 @@ class RaftNodeServicer(object):
     def Trim(self, request, context):
         """Allows removing the log up to an index: storage is durable there, and no follower needs the entries. The sidecar
         first verifies the former (StateMachine.MakeDurable). It also limits the log's size by itself.
+
+        It does so when the log exceeds `keep_bytes` by a quarter, or holds twice `keep_entries`. While the disk has less
+        than three times `log_segment_bytes` free, it also trims one file a second, but keeps the entries that a running
+        member needs. It syncs a new `state.json` before it removes entries, and removes none above the durable position.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -816,6 +840,10 @@ class StateMachineServicer(object):
         node's store is the new one and durable, or was at least as new before; the position shows which. The node
         installs only a complete snapshot; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
         snapshot is corrupt, or from another cluster or history.
+
+        If the node refuses a chunk, the sidecar closes the connection to the leader. After the response, it writes the new
+        label to `state.json`, and drops its old log. If that log already has the entry at the label, the sidecar skips the
+        snapshot. If it has another entry there, the sidecar truncates the log, and exits with status 70.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
