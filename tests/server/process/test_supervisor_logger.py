@@ -39,3 +39,10 @@ def test_unwritable_log_does_not_stop_the_supervisor() -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     supervisor_logger(LoggingSettings(), Full())("error", "node ended")
+
+
+def test_secrets_are_masked_and_control_characters_escaped() -> None:
+    """Text from a configuration can neither start a line of the log nor reach the terminal as a control code."""
+    to = io.StringIO()
+    supervisor_logger(LoggingSettings(), to)("warning", "a\nb\x1b", token="hunter2", address="c\nd")
+    assert to.getvalue().endswith(r"[warning] a\nb\x1b token=******** address='c\nd'" + "\n")
