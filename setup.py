@@ -75,7 +75,7 @@ class Wheel(bdist_wheel):
         shutil.rmtree(built, ignore_errors=True)
         self._add_client(built)
         pins = built / "raftkv_ops" / "constraints"  # for install.sh
-        shutil.copytree(ROOT / "constraints", pins, ignore=shutil.ignore_patterns("*.in"))
+        shutil.copytree(ROOT / "constraints", pins)
         self._add_examples(built / "raftkv_server" / "cli" / "examples")
         (built / "raftkv_core").mkdir()
         shutil.copy(ROOT / VERSION, built / "raftkv_core")

@@ -2,7 +2,6 @@
 
 The stubs are committed, so only changes of a protocol need the compiler; tests check that they are current. The
 compiler is pinned (dependency group `protocol`), because its output requires libraries at least as new as itself.
-That version has wheels only up to Python 3.14.
 """
 
 from __future__ import annotations

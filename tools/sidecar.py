@@ -35,7 +35,7 @@ BINARY = PLUGIN / "raftkv_consensus_sidecar_grpc" / "bin" / "raftkv-sidecar"
 
 GENERATORS = (
     "google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12",
-    "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.1",
+    "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2",
 )
 PROTOS = (PLUGIN / "proto" / "consensus.proto", MODULE / "internal" / "peerpb" / "peer.proto")
 
@@ -103,7 +103,7 @@ def generate(into: Path) -> None:
         check=False,
     )
     if done.returncode:
-        raise RuntimeError(f"protoc failed: {done.stderr}(`make dev` installs it, on Python 3.14 or older)")
+        raise RuntimeError(f"protoc failed: {done.stderr}(`make dev` installs it)")
 
 
 def stale() -> list[str]:

@@ -32,6 +32,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
-      - run: python -m pip install --constraint constraints/py3.12.txt tox
+          python-version: "3.15"
+      - run: python -m pip install --constraint constraints/py3.15.txt tox
       - run: python -m tox -e portable

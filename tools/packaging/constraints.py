@@ -31,8 +31,7 @@ def resolve(version: str) -> list[str]:
         *(sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--upgrade"),
         *("--python-version", version, "--only-binary", ":all:", *NO_WHEELS),
         *("--no-annotate", "--no-header", "--extra", "testing", "--group", "dev"),
-        *("--group", "docs", "--group", "fuzz"),
-        *("--constraints", str(DIRECTORY / "caps.in"), "pyproject.toml"),
+        *("--group", "docs", "--group", "fuzz", "pyproject.toml"),
     ]
     environ = {**os.environ, "UV_PYTHON_DOWNLOADS": "never"}
     output = subprocess.run(  # noqa: S603 - our own command line

@@ -87,7 +87,7 @@ class ProposeResponse(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     success: bool
     error: str
-    def __init__(self, success: bool = ..., error: _Optional[str] = ...) -> None: ...
+    def __init__(self, success: _Optional[bool] = ..., error: _Optional[str] = ...) -> None: ...
 
 class ApplyResponse(_message.Message):
     __slots__ = ("success", "outcome", "error")
@@ -97,7 +97,7 @@ class ApplyResponse(_message.Message):
     success: bool
     outcome: Outcome
     error: str
-    def __init__(self, success: bool = ..., outcome: _Optional[_Union[Outcome, str]] = ..., error: _Optional[str] = ...) -> None: ...
+    def __init__(self, success: _Optional[bool] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., error: _Optional[str] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("index", "term")
@@ -131,7 +131,7 @@ class Member(_message.Message):
     directory_id: str
     learner: bool
     observer: bool
-    def __init__(self, node_id: _Optional[str] = ..., address: _Optional[str] = ..., directory_id: _Optional[str] = ..., learner: bool = ..., observer: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[str] = ..., address: _Optional[str] = ..., directory_id: _Optional[str] = ..., learner: _Optional[bool] = ..., observer: _Optional[bool] = ...) -> None: ...
 
 class Membership(_message.Message):
     __slots__ = ("members",)
@@ -175,7 +175,7 @@ class HelloResponse(_message.Message):
     last: Position
     membership: Membership
     base: Position
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., built_with: _Optional[str] = ..., begun: bool = ..., first: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., base: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., built_with: _Optional[str] = ..., begun: _Optional[bool] = ..., first: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., base: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class AskBeforeBootstrapRequest(_message.Message):
     __slots__ = ("members",)
@@ -187,7 +187,7 @@ class AskBeforeBootstrapResponse(_message.Message):
     __slots__ = ("bootstrap",)
     BOOTSTRAP_FIELD_NUMBER: _ClassVar[int]
     bootstrap: bool
-    def __init__(self, bootstrap: bool = ...) -> None: ...
+    def __init__(self, bootstrap: _Optional[bool] = ...) -> None: ...
 
 class BootstrapRequest(_message.Message):
     __slots__ = ("members", "base")
@@ -205,7 +205,7 @@ class ForgetWitnessRequest(_message.Message):
     __slots__ = ("confirmed",)
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     confirmed: bool
-    def __init__(self, confirmed: bool = ...) -> None: ...
+    def __init__(self, confirmed: _Optional[bool] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "witness", "address")
@@ -245,7 +245,7 @@ class StopRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     transfer: bool
     timeout_ms: int
-    def __init__(self, transfer: bool = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, transfer: _Optional[bool] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class StopResponse(_message.Message):
     __slots__ = ()
@@ -277,7 +277,7 @@ class SubmitResult(_message.Message):
     position: Position
     reason: str
     retryable: bool
-    def __init__(self, outcome: _Optional[_Union[Outcome, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., reason: _Optional[str] = ..., retryable: bool = ...) -> None: ...
+    def __init__(self, outcome: _Optional[_Union[Outcome, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., reason: _Optional[str] = ..., retryable: _Optional[bool] = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
     __slots__ = ("timeout_ms", "asker", "asker_term")
@@ -344,7 +344,7 @@ class Finding(_message.Message):
     remedy: str
     command: str
     member: str
-    def __init__(self, check: _Optional[str] = ..., critical: bool = ..., summary: _Optional[str] = ..., remedy: _Optional[str] = ..., command: _Optional[str] = ..., member: _Optional[str] = ...) -> None: ...
+    def __init__(self, check: _Optional[str] = ..., critical: _Optional[bool] = ..., summary: _Optional[str] = ..., remedy: _Optional[str] = ..., command: _Optional[str] = ..., member: _Optional[str] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
     __slots__ = ("timeout_ms",)
@@ -392,7 +392,7 @@ class MemberStatus(_message.Message):
     reachable: bool
     match_index: int
     lag: int
-    def __init__(self, member: _Optional[_Union[Member, _Mapping]] = ..., role: _Optional[_Union[Role, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., lag: _Optional[int] = ...) -> None: ...
+    def __init__(self, member: _Optional[_Union[Member, _Mapping]] = ..., role: _Optional[_Union[Role, str]] = ..., reachable: _Optional[bool] = ..., match_index: _Optional[int] = ..., lag: _Optional[int] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
     __slots__ = ("add", "remove", "transfer", "timeout_ms")
@@ -474,7 +474,7 @@ class ApplyEntriesRequest(_message.Message):
     prev_index: int
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     is_all: bool
-    def __init__(self, prev_index: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., is_all: bool = ...) -> None: ...
+    def __init__(self, prev_index: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., is_all: _Optional[bool] = ...) -> None: ...
 
 class MakeDurableRequest(_message.Message):
     __slots__ = ("index",)

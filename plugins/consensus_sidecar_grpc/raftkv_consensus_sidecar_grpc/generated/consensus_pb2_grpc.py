@@ -5,7 +5,7 @@ import warnings
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RaftNodeStub(object):
+class RaftNodeStub:
     """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
@@ -113,7 +113,7 @@ class RaftNodeStub(object):
                 _registered_method=True)
 
 
-class RaftNodeServicer(object):
+class RaftNodeServicer:
     """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
@@ -346,7 +346,7 @@ def add_RaftNodeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RaftNode(object):
+class RaftNode:
     """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
@@ -757,7 +757,7 @@ class RaftNode(object):
             _registered_method=True)
 
 
-class StateMachineStub(object):
+class StateMachineStub:
     """-------------------------------------------------------------------------------------------------- served by the node
 
     """
@@ -800,7 +800,7 @@ class StateMachineStub(object):
                 _registered_method=True)
 
 
-class StateMachineServicer(object):
+class StateMachineServicer:
     """-------------------------------------------------------------------------------------------------- served by the node
 
     """
@@ -897,7 +897,7 @@ def add_StateMachineServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class StateMachine(object):
+class StateMachine:
     """-------------------------------------------------------------------------------------------------- served by the node
 
     """

@@ -41,11 +41,9 @@ func (e *Engine) startBackgroundTasks(running *running) {
 		func() { e.rollback.saveLoop(e.ctx) },
 		func() { e.reads.run(e.ctx, running) },
 	} {
-		e.tasks.Add(1)
-		go func() {
-			defer e.tasks.Done()
+		e.tasks.Go(func() {
 			work()
-		}()
+		})
 	}
 }
 

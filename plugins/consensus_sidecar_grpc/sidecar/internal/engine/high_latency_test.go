@@ -65,9 +65,7 @@ func TestReadsStayLinearizableWithHighLatency(t *testing.T) {
 		event()
 		var clients sync.WaitGroup
 		for client := range 6 {
-			clients.Add(1)
-			go func() {
-				defer clients.Done()
+			clients.Go(func() {
 				writer, reader := c.members[client%3], c.members[client/2]
 				for i := range 8 {
 					text := fmt.Sprint(step, client, i)
@@ -78,7 +76,7 @@ func TestReadsStayLinearizableWithHighLatency(t *testing.T) {
 					}
 					waitFor(t, text, func() bool { return reader.has(text) })
 				}
-			}()
+			})
 		}
 		clients.Wait()
 	}

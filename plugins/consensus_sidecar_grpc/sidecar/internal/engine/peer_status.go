@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-	"google.golang.org/protobuf/proto"
 
 	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
@@ -150,14 +149,12 @@ func (e *Engine) probeAll(ctx context.Context, timeout time.Duration) {
 			continue
 		}
 		memberAddresses[address] = true
-		inFlight.Add(1)
-		go func() {
-			defer inFlight.Done()
+		inFlight.Go(func() {
 			response := e.probeMember(ctx, address)
 			resultsMu.Lock()
 			defer resultsMu.Unlock()
 			results[server.ID] = probe{response: response}
-		}()
+		})
 	}
 	inFlight.Wait()
 	e.probes.record(results)
@@ -261,7 +258,7 @@ func (e *Engine) addProbeResult(status *pb.MemberStatus, isLeader bool, last uin
 		return
 	}
 	isReachable := isSelf || result.response != nil
-	status.Reachable = proto.Bool(isReachable)
+	status.Reachable = new(isReachable)
 	if !isLeader || !isReachable {
 		return
 	}
@@ -269,8 +266,8 @@ func (e *Engine) addProbeResult(status *pb.MemberStatus, isLeader bool, last uin
 	if !isSelf {
 		match = min(last, e.matchIndex(result.response))
 	}
-	status.MatchIndex = proto.Uint64(match)
-	status.Lag = proto.Uint64(last - match)
+	status.MatchIndex = new(match)
+	status.Lag = new(last - match)
 }
 
 // matchIndex returns the index up to which a probed member's log is known to equal this member's. That is its last

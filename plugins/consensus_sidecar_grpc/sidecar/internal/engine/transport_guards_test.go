@@ -59,9 +59,7 @@ func TestDivergedLeaderIsRefused(t *testing.T) {
 	transport := openTransport(t, leader)
 	voter.again()
 	request := &raft.AppendEntriesRequest{
-		RPCHeader: raft.RPCHeader{
-			ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.config.NodeID), Addr: []byte(transport.LocalAddr()),
-		},
+		ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.config.NodeID), Addr: []byte(transport.LocalAddr()),
 		Term: farAhead, PrevLogEntry: voter.node.State().GetApplied().GetIndex(), PrevLogTerm: farAhead,
 	}
 	id, address := target(voter)

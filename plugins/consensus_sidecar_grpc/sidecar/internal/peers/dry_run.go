@@ -93,9 +93,7 @@ func DryRun(c *config.Config, members map[string]string) (map[string]string, err
 	var mu sync.Mutex
 	var tried sync.WaitGroup
 	for nodeID, hostPort := range members {
-		tried.Add(1)
-		go func() {
-			defer tried.Done()
+		tried.Go(func() {
 			connection, err := m.Dial(m.ctx, Address{HostPort: hostPort, NodeID: nodeID}, peerpb.Kind_KIND_ASK)
 			if err == nil {
 				_ = connection.Close()
@@ -104,7 +102,7 @@ func DryRun(c *config.Config, members map[string]string) (map[string]string, err
 			mu.Lock()
 			defer mu.Unlock()
 			failed[nodeID] = err.Error()
-		}()
+		})
 	}
 	tried.Wait()
 	return failed, nil

@@ -196,7 +196,7 @@ func TestNodeThatStartsDuringHandshakeRefusesAnotherEpoch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	acceptor, err := peers.NewHandshaker(&called.config, &starting{known: known{history: "h2"}})
+	acceptor, err := peers.NewHandshaker(&called.config, &starting{history: "h2"})
 	if err != nil {
 		t.Fatal(err)
 	}

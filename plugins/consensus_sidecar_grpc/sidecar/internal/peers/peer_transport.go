@@ -179,9 +179,7 @@ func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term ui
 	}
 	self := t.mux.Raft().self
 	request := &raft.AppendEntriesRequest{
-		RPCHeader: raft.RPCHeader{
-			ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(self.NodeID), Addr: []byte(self.Encode()),
-		},
+		ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(self.NodeID), Addr: []byte(self.Encode()),
 		Term: term, Leader: []byte(confirmTag),
 	}
 	var response raft.AppendEntriesResponse
@@ -392,12 +390,12 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, requ
 // Campaign makes this member start an election at once, as if the leader had transferred leadership. If Raft's thread
 // is busy, it does nothing: the reason may have passed by then.
 func (t *Transport) Campaign() {
-	t.sendToRaft(&raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}})
+	t.sendToRaft(&raft.TimeoutNowRequest{ProtocolVersion: raft.ProtocolVersionMax})
 }
 
 // WaitHandled waits briefly until Raft has handled the messages that have arrived. Raft ignores one of term 0.
 func (t *Transport) WaitHandled() {
-	t.sendToRaft(&raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}})
+	t.sendToRaft(&raft.AppendEntriesRequest{ProtocolVersion: raft.ProtocolVersionMax})
 }
 
 func (t *Transport) sendToRaft(request any) {

@@ -50,13 +50,11 @@ func TestVotesReachARestartedMember(t *testing.T) {
 	} {
 		var asking sync.WaitGroup
 		for range 10 {
-			asking.Add(1)
-			go func() {
-				defer asking.Done()
+			asking.Go(func() {
 				if err := ask(); err != nil {
 					t.Error(err)
 				}
-			}()
+			})
 		}
 		answerTogether(10)
 		asking.Wait()
