@@ -23,7 +23,7 @@ ETCDCTL = GoProgram("etcdctl", GO, "go.etcd.io/etcd/etcdctl/v3")
 SOURCES = {"aetcd": "1.0.0", "etcd3": "0.12.0"}
 """Projects whose tests are only in the source distribution."""
 GO_TESTS = "go.etcd.io/etcd/tests/v3@v3.7.5"
-GO_TESTS_SUM = "h1:/fm5Fwsn5e/TB50jwuXnggbWMIwDgcujSgnGTte4d9Q="
+GO_TESTS_SUM = "h1:XBwjkIRW1glxYMYLtk5pN8qiB4EhXLpuvLe02tmahPY="
 
 
 def python_clients() -> Path:
