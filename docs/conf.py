@@ -8,6 +8,7 @@ repository's root, so that the changelog and the guide for contributors are page
 from __future__ import annotations
 
 import builtins
+import posixpath
 import re
 from typing import Any
 
@@ -77,6 +78,7 @@ _SECTION = re.compile(r"^## (?P<caption>.+)\n(?P<body>(?:(?!## ).*\n?)*)", re.MU
 _OF_NAMED_TUPLES = re.compile(r"^(Alias for field number|Create new instance of) .*")
 _ARGUMENT = re.compile(r"(?:(?<=\n\n)|(?<=\.\n))([a-z_]+(?:, [a-z_]+)*): ")
 """The start of an argument's description. Markdown would join such lines into one paragraph."""
+_DESIGN_LINK = re.compile(r"\[(?P<text>[^\]]+)\]\((?P<path>[^)#]*DESIGN\.md)(?:#[^)]*)?\)")
 _PAGE = re.compile(r"^- \[[^\]]+\]\((?P<page>[^)#:]+)\.md\)", re.MULTILINE)
 
 
@@ -91,8 +93,18 @@ def contents(index: str) -> str:
     return "\n".join(trees)
 
 
+def _unlink_design_notes(page: str, text: str) -> str:
+    """Replace each link to design notes by their path in the repository, because the site does not have them."""
+
+    def name_file(link: re.Match[str]) -> str:
+        path = posixpath.normpath(posixpath.join(posixpath.dirname(page), link["path"]))
+        return f"{link['text']} (`{path}`)"
+
+    return _DESIGN_LINK.sub(name_file, text)
+
+
 def _complete(_app: Any, name: str, source: list[str]) -> None:
-    source[0] = built(source[0])
+    source[0] = _unlink_design_notes(name, built(source[0]))
     if name == root_doc:
         source[0] += "\n" + contents(source[0])
     elif name.startswith(("docs/examples/", "plugins/")):  # another page links it

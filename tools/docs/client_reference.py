@@ -140,7 +140,9 @@ def _signature(node: ast.stmt) -> str:
     result = ast.unparse(node.returns) if node.returns else "None"
     if "property" in map(ast.unparse, node.decorator_list):
         return f"`{node.name}: {result}`"
-    parameters = re.sub(r"^self(: \w+)?(, )?", "", ast.unparse(node.args)).replace("=", " = ")
+    parameters = re.sub(r"^self(: \w+)?(, )?", "", ast.unparse(node.args))
+    # Put spaces around the `=` of each default, but not inside a string such as '!='.
+    parameters = re.sub(r"('[^']*')|=", lambda match: match[1] or " = ", parameters)
     prefix = "async " if isinstance(node, ast.AsyncFunctionDef) else ""
     return f"`{prefix}{node.name}({parameters}) -> {result}`"
 

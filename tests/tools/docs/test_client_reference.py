@@ -22,3 +22,9 @@ def test_reference_lists_every_public_name(module):
         members = {member for each in ours for member in vars(each) if not member.startswith("_")}
         for member in members if inspect.isclass(exported) else ():
             assert HEADINGS & {f"{each.__name__}.{member}" for each in ours}, (name, member)
+
+
+def test_strings_in_a_signature_are_shown_unchanged():
+    """Only the `=` of a default gets spaces, so a reader can copy the operators of `compare`."""
+    assert "operator: Literal['=', '!=', '<', '>']" in reference()
+    assert "end: Data | None = None" in reference()
