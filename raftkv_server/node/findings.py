@@ -4,7 +4,7 @@
 
     findings.watch(space.findings)           # a state: polled for every status
     findings.tell("backups", [failed])       # a state that another process knows: shown until its next report
-    findings.note(Finding("restarts", ...))  # an event: shown for a while
+    findings.note(Finding("crashes", ...))   # an event: shown for a while
 """
 
 from __future__ import annotations
