@@ -6,7 +6,12 @@ applied twice, and a renewal would be refused.
 
 from __future__ import annotations
 
-__all__ = ["Credential"]
+import json
+from urllib.parse import parse_qs
+
+from raftkv_client.connections.http_codec import Request
+
+__all__ = ["Credential", "list_leases"]
 
 
 class Credential:
@@ -17,3 +22,15 @@ class Credential:
     def __init__(self, token: str) -> None:
         self.head = f"authorization: Bearer {token}\r\n" if token else ""
         """The header line. Once a node has refused the token, `Nodes.replace_refused_token` changes it."""
+
+
+def list_leases(request: Request) -> list[str]:
+    """Return the ids of the leases that a request acts on, or attaches keys to."""
+    path, _, query = request.target.partition("?")
+    if path == "/v1/txn":
+        transaction = json.loads(request.body)
+        operations = [each for branch in ("then", "else") for each in transaction.get(branch) or ()]
+        return [each["lease"] for each in operations if each.get("lease")]
+    if path.startswith("/v1/leases/"):
+        return [path.removeprefix("/v1/leases/")]
+    return parse_qs(query).get("lease", [])

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.address_failover import MoveBudget, Route, Routes
-from raftkv_client.connections.credential import Credential
+from raftkv_client.connections.credential import Credential, list_leases
 from raftkv_client.connections.hedging import OpenConnection, Overdue, Repeat, RepeatBudget
 from raftkv_client.connections.http_codec import NotSent, Request, Response
 from raftkv_client.connections.idempotency import SequenceNumbers
@@ -128,8 +128,7 @@ class Nodes:
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         if self._token_file:
             self._token = _to_header_value(_read_token_file(self._token_file))
-            # After a change of directory, a relative path could name another token's file.
-            self._token_file = os.path.abspath(self._token_file)  # noqa: PTH100 - pathlib is slow to import
+            self._token_file = _make_absolute(self._token_file)
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
         self.all = [self._parse_node(mask_passwords(url).strip().rstrip("/")) for url in url_list if url.strip()]
@@ -233,11 +232,11 @@ class Nodes:
 
     def find_lease_owner(self, request: Request) -> Credential | None:
         """Return the earlier access token with which this client took a lease that the request uses, if any."""
-        encoded = request.encode("")
-        for lease, credential in self.held_leases.copy().items():
-            if credential is not self.credential and lease.encode() in encoded:
-                return credential
-        return None
+        owners = [self.held_leases.get(lease) for lease in list_leases(request)]
+        if None in owners:
+            # The earlier token may be an admin's, and would then also open the lease that this client does not hold.
+            return None
+        return next((owner for owner in owners if owner is not self.credential), None)
 
     def _reload_token(self) -> bool:
         """Read the token file, if there is one, and return whether its token has changed."""
@@ -317,6 +316,14 @@ def _invalid_address_error(address: str) -> ValueError:
     local_hint = "" if "://" in address else "; for a store without a server, write file:FOLDER or memory:"
     masked = re.sub(r"\?.+", "?***", address)
     return ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {masked!r}{local_hint}")
+
+
+def _make_absolute(path: str) -> str:
+    """Return a path that names the same file after a change of directory."""
+    from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
+
+    # `os.path.abspath` would drop "link/..", although that leads to another directory.
+    return str(Path(path).absolute())
 
 
 def _read_token_file(path: str) -> str:

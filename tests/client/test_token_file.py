@@ -112,6 +112,17 @@ def test_relative_path_names_the_same_file_after_a_change_of_directory(
     assert token_of_new_call(nodes, 5.0) == "old"
 
 
+def test_path_that_leaves_a_linked_directory_keeps_naming_the_same_file(token_file: Path) -> None:
+    """After a link, `..` leads to the parent of the link's target, and not to the link's own directory."""
+    release = token_file.with_name("releases") / "7"
+    release.mkdir(parents=True)
+    release.with_name(token_file.name).write_text("shared")
+    link = token_file.with_name("current")
+    link.symlink_to(release)
+    nodes = Nodes("http://a:1", None, str(link / ".." / token_file.name), None)
+    assert token_of_new_call(nodes, 5.0) == "shared"
+
+
 @pytest.fixture
 def db(serve: Any, tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client of the user `old`. Like the user `new`, it belongs to the team `shop`."""
@@ -165,6 +176,35 @@ def test_former_admin_cannot_use_another_users_lease(db: Client, token_file: Pat
                 moved.put("shop/a", "1", lease=foreign_lease)
             with pytest.raises(Forbidden):
                 moved.keep_alive(foreign_lease)
+
+
+def test_held_lease_does_not_open_another_users_lease_to_a_former_admin(db: Client, token_file: Path) -> None:
+    """The request also uses the held lease, or has its id in a value or in the key of a lock's fence."""
+    moved_file = token_file.with_name("moved.token")
+    moved_file.write_text("boss")
+    moved = Client(str(db._operations.nodes), token_file=str(moved_file))
+    with moved, moved.lease(600) as own_lease, moved.lock("shop/lock") as held, db.lease(600) as foreign_lease:
+        shutil.copy(token_file.with_name("new"), moved_file)
+        with_own_lease = put("shop/a", "1", lease=own_lease)
+        with_foreign_lease = put("shop/b", "1", lease=foreign_lease)
+        with pytest.raises(Forbidden):
+            moved.txn([held.fence], [with_foreign_lease])
+        with pytest.raises(Forbidden):
+            moved.txn(then=[with_own_lease, with_foreign_lease])
+        with pytest.raises(Forbidden):
+            moved.put("shop/b", own_lease.lease, lease=foreign_lease)
+
+        assert moved.txn([held.fence], [with_own_lease])
+        assert moved.keep_alive(own_lease)
+
+
+def test_lease_of_an_earlier_token_is_usable_behind_the_fence_of_another(db: Client, token_file: Path) -> None:
+    """The call falls back on the lease's token, and not on that of the lock, which belongs to a third user."""
+    with db.lock("shop/lock") as held:
+        shutil.copy(token_file.with_name("boss"), token_file)
+        with db.lease(600) as lease:
+            shutil.copy(token_file.with_name("new"), token_file)
+            assert db.txn([held.fence], [put("shop/a", "1", lease=lease)])
 
 
 def test_held_lease_stays_usable_after_several_replacements(db: Client, token_file: Path) -> None:
