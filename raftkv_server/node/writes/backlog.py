@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from math import inf
+from operator import attrgetter
 
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.txn_throttle import CostlyQueue
@@ -66,7 +68,13 @@ class Backlog:
             self.add_pending(batch)
             if batch.cost:
                 self.costly.add(batch)
-        self.queue.extendleft(reversed([batch for batch in batches if not batch.cost]))
+
+        retried = [batch for batch in batches if not batch.cost]
+        # An earlier entry may have failed just before this one, and its batches must stay ahead.
+        while self.queue and self.queue[0].first_sequence < inf:
+            retried.append(self.queue.popleft())
+        retried.sort(key=attrgetter("first_sequence"))
+        self.queue.extendleft(reversed(retried))
 
     def take_expired(self, now: float) -> list[Batch]:
         """Remove and return the queued batches whose deadline has passed, except those in the `costly` queue."""

@@ -86,6 +86,8 @@ class Batch(Struct, eq=False):
     """Whether all its commands renew leases."""
     ended: bool = False
     """Whether the batch has failed and its sink was informed."""
+    first_sequence: float = inf
+    """For a batch that is proposed again, the `sequence` of its first proposal."""
 
     def __post_init__(self) -> None:
         self.bytes = sum(map(len, self.commands)) + COMMAND_OVERHEAD_BYTES * len(self.commands)
@@ -108,6 +110,7 @@ class Batch(Struct, eq=False):
             others.weights = self.weights[count:]
         first.renews = others.renews = self.renews
         first.queued_at = others.queued_at = self.queued_at
+        first.first_sequence = others.first_sequence = self.first_sequence
         return first, others
 
     def fail(self, error: RequestError) -> int:
@@ -160,6 +163,8 @@ class Proposal(Struct, eq=False):
         proposal that will never be applied."""
         retryable = [batch for batch in self.batches if batch.deadline > until and not batch.ended]
         self.batches = [batch for batch in self.batches if batch not in retryable]
+        for batch in retryable:
+            batch.first_sequence = min(batch.first_sequence, self.sequence)
         return retryable
 
 

@@ -318,8 +318,7 @@ class Proposer:
         They are retried if certainly lost, and fail with OutcomeUnknown if an installed snapshot may contain them.
         `in_flight.py` explains the rule.
         """
-        # Each retry goes to the head of the queue, so going backwards keeps their order.
-        for proposal in reversed(self._in_flight.list_superseded()):
+        for proposal in self._in_flight.list_superseded():
             if self._in_flight.may_be_in_snapshot(proposal):
                 why = f"the node installed a snapshot that may or may not contain this command; {UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))

@@ -283,6 +283,21 @@ def test_lost_entry_is_resubmitted_even_if_a_later_proposal_got_the_same_index(v
     virtual(work())
 
 
+def test_entries_that_the_engine_refuses_are_resubmitted_in_order(virtual: Virtual) -> None:
+    """A write must not overtake the raise of the data format that was queued ahead of it."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda index: Unavailable("no leader") if index <= 2 else Position(index, 1)
+        # Commands with such different timeouts cannot share an entry.
+        bench.add(b"first", timeout_s=13)
+        bench.add(b"second", timeout_s=3)
+        await asyncio.sleep(1)
+        assert bench.engine.commands == [[b"first"], [b"second"], [b"first"], [b"second"]]
+
+    virtual(work())
+
+
 def test_entries_lost_in_a_leader_change_are_resubmitted_in_order(virtual: Virtual) -> None:
     """Several entries that were on their way to a dead leader are resent in order."""
 
