@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from plugins.console.tests.driving import IN_A_BROWSER, expect
 from raftkv_client import Client
+from raftkv_client.steps.bulk import PART
 from raftkv_client.transactions import delete
 
 pytestmark = IN_A_BROWSER
@@ -79,10 +80,24 @@ def test_large_delete_is_one_entry_in_history_and_can_be_restored(tab, store):
         assert [entry.key for entry in db.range("bulk/")] == keys
 
 
+def test_small_last_transaction_of_an_import_belongs_to_its_entry_in_history(tab, store):
+    """The import has only one full transaction before it."""
+    with Client(store.url, token=store.tokens["ops"]) as db:
+        db.put_many({f"whole/{number:03}": "x" for number in range(PART + 3)})
+    tab.go("history?prefix=whole/")
+    tab.shows(f"{PART + 3} keys, probably one change")
+
+
 def test_edit_after_a_large_import_keeps_its_own_entry_in_history(tab, store):
-    """It is not taken for the import's last transaction, if its key, its folder or its writer does not fit."""
-    for folder, edited, user in (("a", "a/010", "ops"), ("b", "c/url", "ops"), ("d", "d/url", "deploy")):
-        store.put_many([f"apart/{folder}/{number:03}" for number in range(120)])
+    """The import's last transaction was not full, or the edit's key, folder or writer does not fit the import."""
+    for folder, imported_keys, edited, user in (
+        ("a", PART, "a/010", "ops"),
+        ("b", PART, "c/url", "ops"),
+        ("d", PART, "d/url", "deploy"),
+        ("e", 120, "e/url", "ops"),
+    ):
+        with Client(store.url, token=store.tokens["ops"]) as db:
+            db.put_many({f"apart/{folder}/{number:03}": "x" for number in range(imported_keys)})
         revision = store.put(f"apart/{edited}", "edited", name=user)
         tab.go(f"history?prefix=apart/&before={revision + 1}")
         expect(tab.main.get_by_role("heading", level=2).first).to_have_text(f"Revision {revision}")

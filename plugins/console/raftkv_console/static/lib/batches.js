@@ -2,6 +2,7 @@
 // does not record that they belong together, so this is a guess from their sizes, kinds, writers and keys.
 
 import { readLatest } from "./changes.js";
+import { PART_OPERATIONS } from "./plans.js";
 
 const FULL_PART_KEYS_MIN = 100;
 const PAGE_REVISIONS = 20;
@@ -28,21 +29,29 @@ function continues(older, newer) {
   return newerWrites.every(({ key }) => key.startsWith(folder)) && lastKeyOf(newerWrites) > lastKeyOf(writes);
 }
 
-/** Whether a revision is the part before `newer`. Only the last part of a change may be small. */
-function precedes(older, newer) {
+/** Whether a revision has the size at which its sender splits a change: our tools' size, or that of `previous`. */
+function isFull([, writes], previous) {
+  return writes.length === PART_OPERATIONS || writes.length === previous?.[1].length;
+}
+
+/**
+ * Whether the revision `older` is the part before `newer`. Only the last part of a change may be small. `previous` is
+ * the revision before `older`, if it is known.
+ */
+function precedes(older, newer, previous) {
   const [[, writes], [, newerWrites]] = [older, newer];
   const isAlike = kindsOf(writes) === kindsOf(newerWrites) && writerOf(writes) === writerOf(newerWrites);
   if (writes.length < FULL_PART_KEYS_MIN || !isAlike) return false;
   // Otherwise, any edit after a large change would be folded into that change.
-  return newerWrites.length >= FULL_PART_KEYS_MIN || continues(older, newer);
+  return newerWrites.length >= FULL_PART_KEYS_MIN || (isFull(older, previous) && continues(older, newer));
 }
 
 /** Splits `[revision, writes]` pairs, newest first, into lists that each hold the parts of one change. */
 export function batchesOf(revisions) {
   const batches = [];
-  for (const revision of revisions) {
+  for (const [index, revision] of revisions.entries()) {
     const newer = batches.at(-1)?.at(-1);
-    if (newer && precedes(revision, newer)) batches.at(-1).push(revision);
+    if (newer && precedes(revision, newer, revisions[index + 1])) batches.at(-1).push(revision);
     else batches.push([revision]);
   }
   return batches;

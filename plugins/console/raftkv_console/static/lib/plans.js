@@ -16,7 +16,7 @@ const KEY_BYTES_MAX = 4096;
 const VALUE_BYTES_MAX = 3 << 19;
 const OPERATIONS_MAX = 1024;
 const TRANSACTION_BYTES_MAX = 2 << 20;
-const PART_OPERATIONS = 256;
+export const PART_OPERATIONS = 256;
 
 /** Throws if a plan would be too large: the browser holds all its keys and values in memory. */
 export function checkAmount(keys, bytes) {
