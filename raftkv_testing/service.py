@@ -127,7 +127,8 @@ class ServiceContract(ExtensionKit):
 
     def _start(self, store: MachineStore) -> asyncio.Task[None]:
         service, settings = self.load()
-        return asyncio.ensure_future(service(store, settings))
+        task: asyncio.Task[None] = asyncio.ensure_future(service(store, settings))
+        return task
 
     async def _work(self, store: MachineStore, count: int = 1) -> None:
         """Run `count` instances of the service until its job is done, then stop them."""

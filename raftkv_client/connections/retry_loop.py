@@ -607,7 +607,7 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
         # The jitter keeps clients that began to wait together from probing together.
         silence_s = PROBE_INTERVAL_S * (1 + _jitter())
         try:
-            response = yield Exchange(
+            response: Response = yield Exchange(
                 node, data, timeout_s, options._replace(silence_s=silence_s, resumed=connection)
             )
         except Silent as silent:
