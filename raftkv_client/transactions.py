@@ -163,6 +163,14 @@ def only_reads(transaction: Any) -> bool:
         return False
 
 
+def leases_of_all_writes(transaction: Any) -> set[str]:
+    """Return the leases of a transaction's writes. Empty if any write has no lease, or the document is malformed."""
+    try:
+        return {each["lease"] for branch in ("then", "else") for each in transaction[branch] if each["op"] != "get"}
+    except (KeyError, TypeError):
+        return set()
+
+
 def decode(answer: Response) -> Transacted:
     """Parse a transaction's response. Raises OutcomeUnknown for a retry whose results the store has not kept."""
     done = document(answer)

@@ -2,16 +2,17 @@
 
 A new token may be another user's. Idempotency keys and leases belong to a user, so with that token a retry could be
 applied twice, and a renewal would be refused.
+
+The earlier token may be an admin's, so a new call uses it only for a lease that the client took with it:
+
+- Renewals and releases always carry that token (`Call.credential`).
+- A call whose writes all put keys on such a lease tries the newest token first, so that the node checks the new
+  user's permissions on the keys. It changes to the earlier token if only the lease is refused (`Call.lease_owner`).
 """
 
 from __future__ import annotations
 
-import json
-from urllib.parse import parse_qs
-
-from raftkv_client.connections.http_codec import Request
-
-__all__ = ["Credential", "list_leases"]
+__all__ = ["Credential"]
 
 
 class Credential:
@@ -22,15 +23,3 @@ class Credential:
     def __init__(self, token: str) -> None:
         self.head = f"authorization: Bearer {token}\r\n" if token else ""
         """The header line. Once a node has refused the token, `Nodes.replace_refused_token` changes it."""
-
-
-def list_leases(request: Request) -> list[str]:
-    """Return the ids of the leases that a request acts on, or attaches keys to."""
-    path, _, query = request.target.partition("?")
-    if path == "/v1/txn":
-        transaction = json.loads(request.body)
-        operations = [each for branch in ("then", "else") for each in transaction.get(branch) or ()]
-        return [each["lease"] for each in operations if each.get("lease")]
-    if path.startswith("/v1/leases/"):
-        return [path.removeprefix("/v1/leases/")]
-    return parse_qs(query).get("lease", [])

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.address_failover import MoveBudget, Route, Routes
-from raftkv_client.connections.credential import Credential, list_leases
+from raftkv_client.connections.credential import Credential
 from raftkv_client.connections.hedging import OpenConnection, Overdue, Repeat, RepeatBudget
-from raftkv_client.connections.http_codec import NotSent, Request, Response
+from raftkv_client.connections.http_codec import NotSent, Response
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
@@ -230,13 +230,10 @@ class Nodes:
         credential.head = self.credential.head
         return credential.head != refused_head
 
-    def find_lease_owner(self, request: Request) -> Credential | None:
-        """Return the earlier access token with which this client took a lease that the request uses, if any."""
-        owners = [self.held_leases.get(lease) for lease in list_leases(request)]
-        if None in owners:
-            # The earlier token may be an admin's, and would then also open the lease that this client does not hold.
-            return None
-        return next((owner for owner in owners if owner is not self.credential), None)
+    def find_lease_owner(self, *leases: str | None) -> Credential | None:
+        """Return the access token with which this client took all these leases, or None if there is no such token."""
+        owners = {self.held_leases.get(lease or "") for lease in leases}
+        return owners.pop() if len(owners) == 1 else None
 
     def _reload_token(self) -> bool:
         """Read the token file, if there is one, and return whether its token has changed."""

@@ -108,6 +108,7 @@ class Call(Generic[T]):
         "is_patient",
         "is_sequenced",
         "is_withdrawn",
+        "lease_owner",
         "needs_outcome",
         "only_reads",
         "probe",
@@ -158,6 +159,8 @@ class Call(Generic[T]):
         self.repeat: Repeat = "overlap" if is_sequenced or self.only_reads else choose_repeat(request)
         self.credential: Credential | None = None
         """The access token, if the call continues earlier work. None for the client's newest token."""
+        self.lease_owner: Credential | None = None
+        """The access token to change to if the call's lease belongs to another user (`credential.py`)."""
         self.is_withdrawn = False
         """Whether the call was cancelled, and none of its attempts can have been applied."""
         self.probe: Callable[[], Steps[bool]] | None = None
@@ -477,8 +480,11 @@ class _RetryState:
             return self._nodes.replace_refused_token(self._credential, self._authorization)
 
         is_another_users_lease = isinstance(self.error, Forbidden) and self.error.right == "lease"
-        owner = self._nodes.find_lease_owner(self._call.request) if is_another_users_lease else None
-        if owner is None or owner is self._credential:
+        owner = self._call.lease_owner
+        if not is_another_users_lease or owner is None or owner is self._credential:
+            return False
+        if self._may_be_applied:
+            # Idempotency keys belong to a user, so the store could apply the write once for each of the two.
             return False
         self._credential = owner
         return True

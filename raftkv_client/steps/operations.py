@@ -133,6 +133,8 @@ class Operations:
         request = Request("PUT", target, headers, value_of(value, json))
         # A sequenced call has an idempotency key, so that a retry cannot apply the write twice.
         call = Call(request, _revision, timeout=timeout, is_sequenced=True)
+        if lease is not None:
+            call.lease_owner = self.nodes.find_lease_owner(lease_id(lease))
         return attempts(self.nodes, call, self.timeout)
 
     def delete(
@@ -175,6 +177,8 @@ class Operations:
         only_reads = transactions.only_reads(transaction)
         call = Call(request, read, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
         call.is_patient = is_patient
+        if self.nodes.held_leases:
+            call.lease_owner = self.nodes.find_lease_owner(*transactions.leases_of_all_writes(transaction))
         return attempts(self.nodes, call, self.timeout)
 
     def _read_relative_results(self, answer: Response) -> Transacted:
@@ -185,6 +189,7 @@ class Operations:
     def keep_alive(self, lease: str | Leased, *, timeout: Seconds | None = None) -> Steps[bool]:
         request = Request("POST", f"/v1/leases/{quoted(lease_id(lease) or '')}")
         call = Call(request, lambda _answer: True, timeout=timeout, absent={"lease_not_found": False})
+        call.credential = self.nodes.find_lease_owner(lease_id(lease))
         return attempts(self.nodes, call, self.timeout)
 
     def line(

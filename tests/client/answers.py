@@ -7,10 +7,13 @@ import json
 from raftkv_client.connections.http_codec import Response
 
 
-def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Response:
+def answer(
+    status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False, **details: str
+) -> Response:
     made = Response()
     made.status = status
-    made.body += json.dumps({"code": code, "detail": code, "outcome": outcome, "retryable": retryable}).encode()
+    problem = {"code": code, "detail": code, "outcome": outcome, "retryable": retryable, **details}
+    made.body += json.dumps(problem).encode()
     return made
 
 

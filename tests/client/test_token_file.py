@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import Client, Forbidden
+from raftkv_client import Client, Forbidden, OutcomeUnknown
 from raftkv_client.connections import nodes as nodes_module
 from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Nodes
@@ -20,7 +20,7 @@ from raftkv_client.connections.retry_loop import Call, Exchange, attempts
 from raftkv_client.steps.keepalive import Renewer, Renewers
 from raftkv_client.steps.leases import Hold, LostFlag, clock, renew
 from raftkv_client.steps.operations import Operations
-from raftkv_client.transactions import put
+from raftkv_client.transactions import add, delete, get, put
 from tests.client.answers import answer
 from tests.client.cli.admin_cluster import Cluster
 
@@ -131,6 +131,7 @@ def db(serve: Any, tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyP
     cluster = Cluster(serve(token_file=str(tmp_path / "boss")), tmp_path)
     cluster.add("old", "--team", "shop", "--write", "old/*")
     cluster.add("new", "--team", "shop")
+    cluster.add("reader", "--read", "shop/*")
     shutil.copy(cluster.folder / "old", token_file)
     with Client(cluster.url, token_file=str(token_file)) as client:
         yield client
@@ -196,6 +197,57 @@ def test_held_lease_does_not_open_another_users_lease_to_a_former_admin(db: Clie
 
         assert moved.txn([held.fence], [with_own_lease])
         assert moved.keep_alive(own_lease)
+
+
+@pytest.mark.parametrize("branch", ["then", "otherwise"])
+def test_held_lease_does_not_let_other_writes_use_a_former_admins_token(
+    db: Client, token_file: Path, branch: str
+) -> None:
+    """They would be recorded as the admin's, and a key with a TTL would escape the new user's limit on leases."""
+    shutil.copy(token_file.with_name("boss"), token_file)
+    with db.lease(600) as lease:
+        shutil.copy(token_file.with_name("new"), token_file)
+        for other_write in (put("shop/b", "1", ttl=600), put("shop/b", "1"), add("shop/b"), delete("shop/b")):
+            branches: dict[str, Any] = {"then": [put("shop/a", "1", lease=lease)], "otherwise": []}
+            branches[branch].append(other_write)
+            with pytest.raises(Forbidden):
+                db.txn(**branches)
+        assert not db.get("shop/a")
+
+
+def test_held_lease_does_not_open_forbidden_keys_to_a_former_admin(db: Client, token_file: Path) -> None:
+    """Batches and reads beside a leased put work on the keys that the new user may use."""
+    shutil.copy(token_file.with_name("boss"), token_file)
+    with db.lease(600) as lease:
+        shutil.copy(token_file.with_name("new"), token_file)
+        leased_put = put("shop/a", "1", lease=lease)
+        for forbidden in (get("bank/a"), put("bank/a", "1", lease=lease)):
+            with pytest.raises(Forbidden):
+                db.txn(then=[leased_put, forbidden])
+
+        assert db.txn(then=[leased_put, get("shop/a")])
+        db.put_many({"shop/b": "1", "shop/c": "1"}, lease=lease)
+        assert [entry.lease for entry in db.range("shop/")] == [lease.lease] * 3
+
+
+def test_held_lease_can_be_renewed_after_a_move_to_a_user_without_write_permission(
+    db: Client, token_file: Path
+) -> None:
+    """The store refuses every renewal of such a user, before it checks who owns the lease."""
+    with db.lease(600) as lease:
+        shutil.copy(token_file.with_name("reader"), token_file)
+        assert db.keep_alive(lease)
+
+
+def test_write_that_may_still_be_applied_does_not_change_its_user(nodes: Nodes, token_file: Path) -> None:
+    """The store would not recognise the first attempt under the lease's owner, and could apply both."""
+    nodes.held_leases["1"] = nodes.credential
+    token_file.write_text("new")
+    write = Operations(nodes, 30.0).put("a", "1", lease="1")
+    next(write)
+    write.throw(ConnectionResetError())
+    with pytest.raises(OutcomeUnknown):
+        write.send(answer(403, "forbidden", right="lease"))
 
 
 def test_lease_of_an_earlier_token_is_usable_behind_the_fence_of_another(db: Client, token_file: Path) -> None:
