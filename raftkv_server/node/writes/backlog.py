@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from math import inf
 from operator import attrgetter
 
 from raftkv_server.node.writes.batches import Batch
@@ -71,9 +70,9 @@ class Backlog:
 
         retried = [batch for batch in batches if not batch.cost]
         # An earlier entry may have failed just before this one, and its batches must stay ahead.
-        while self.queue and self.queue[0].first_sequence < inf:
+        while self.queue and self.queue[0].retry_order:
             retried.append(self.queue.popleft())
-        retried.sort(key=attrgetter("first_sequence"))
+        retried.sort(key=attrgetter("retry_order"))
         self.queue.extendleft(reversed(retried))
 
     def take_expired(self, now: float) -> list[Batch]:

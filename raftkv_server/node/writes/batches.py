@@ -86,8 +86,8 @@ class Batch(Struct, eq=False):
     """Whether all its commands renew leases."""
     ended: bool = False
     """Whether the batch has failed and its sink was informed."""
-    first_sequence: float = inf
-    """For a batch that is proposed again, the `sequence` of its first proposal."""
+    retry_order: tuple[int, int] | None = None
+    """Sorts the batches that are proposed again: by the `sequence` of their first proposal, then by offset in it."""
 
     def __post_init__(self) -> None:
         self.bytes = sum(map(len, self.commands)) + COMMAND_OVERHEAD_BYTES * len(self.commands)
@@ -110,7 +110,10 @@ class Batch(Struct, eq=False):
             others.weights = self.weights[count:]
         first.renews = others.renews = self.renews
         first.queued_at = others.queued_at = self.queued_at
-        first.first_sequence = others.first_sequence = self.first_sequence
+        if self.retry_order:
+            sequence, offset = self.retry_order
+            first.retry_order = (sequence, offset)
+            others.retry_order = (sequence, offset + count)
         return first, others
 
     def fail(self, error: RequestError) -> int:
@@ -163,8 +166,10 @@ class Proposal(Struct, eq=False):
         proposal that will never be applied."""
         retryable = [batch for batch in self.batches if batch.deadline > until and not batch.ended]
         self.batches = [batch for batch in self.batches if batch not in retryable]
+        offset = 0
         for batch in retryable:
-            batch.first_sequence = min(batch.first_sequence, self.sequence)
+            batch.retry_order = batch.retry_order or (self.sequence, offset)
+            offset += len(batch.commands)
         return retryable
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,8 @@ from raftkv_core.commands.entries import ProposalId
 from raftkv_core.errors import NoSpace, NotApplied, OutcomeUnknown, Overloaded, Unavailable
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.fsm.state import AppliedEntry
-from raftkv_server.node.writes.batches import Batch
+from raftkv_server.node.writes.backlog import Backlog
+from raftkv_server.node.writes.batches import Batch, Proposal
 from raftkv_server.node.writes.dispatcher import RECENT_ENTRIES
 from tests.server.node.writes.proposer_bench import HISTORY, Bench, Sink, ticks
 
@@ -296,6 +298,33 @@ def test_entries_that_the_engine_refuses_are_resubmitted_in_order(virtual: Virtu
         assert bench.engine.commands == [[b"first"], [b"second"], [b"first"], [b"second"]]
 
     virtual(work())
+
+
+def test_commands_of_one_entry_keep_their_order_when_they_are_resubmitted_apart(virtual: Virtual) -> None:
+    """During a long election, their remaining times come to differ too much for one entry."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda _index: Unavailable("no leader")
+        bench.add(b"first", timeout_s=13)
+        bench.add(b"second", timeout_s=5)
+        await asyncio.sleep(1)
+        entries = bench.engine.commands
+        assert (entries[0], len(entries[-1])) == ([b"first", b"second"], 1)
+        commands = [command for entry in entries for command in entry]
+        assert commands == [b"first", b"second"] * (len(commands) // 2)
+
+    virtual(work())
+
+
+def test_parts_of_a_resubmitted_batch_keep_their_order() -> None:
+    """A batch may be split for its second proposal, and each part refused by itself."""
+    whole = Batch(Mock(), 0, [b"first", b"second"], deadline=13)
+    (retried,) = Proposal([whole], whole.commands, whole.bytes).take_retryable(0)
+    backlog = Backlog(commands_max=10, bytes_max=1_000)
+    for part in retried.cut(1):
+        backlog.requeue([part])
+    assert [batch.commands for batch in backlog.queue] == [[b"first"], [b"second"]]
 
 
 def test_entries_lost_in_a_leader_change_are_resubmitted_in_order(virtual: Virtual) -> None:
