@@ -604,8 +604,8 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
     """
     node, data, timeout_s, options = exchange
     if call.probe is None or call.waits <= PROBE_INTERVAL_S:
-        response: Response = yield exchange
-        return response
+        unprobed_response: Response = yield exchange
+        return unprobed_response
 
     deadline = clock() + timeout_s
     connection = None
