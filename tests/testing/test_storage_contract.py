@@ -459,7 +459,7 @@ def test_unclaimed_capabilities_are_not_tested() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps", "power_losses"])
+@pytest.mark.parametrize("module", ["roles", "crashes", "seccomp", "kill_points", "synced_files", "power_losses"])
 def test_contract_subprocesses_import_no_test_library(module: str) -> None:
     """The subprocesses must run where only the core and the engine are installed, and start quickly."""
     program = (

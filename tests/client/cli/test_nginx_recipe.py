@@ -34,7 +34,7 @@ def test_nginx_routes_to_a_backend_only_while_its_leased_key_exists(served, db, 
     """A backend gets requests while it is registered, and a value that is no address is left out."""
     front, back = free_ports(2)
     nginx = f"nginx -p {tmp_path} -c nginx.conf -e error.log"
-    script, commands = [block.body for block in blocks(ROOT / "docs/use/recipes.md")][1:]
+    script, commands = [block.body for block in blocks(ROOT / "docs/use/recipes.md")][-2:]
     watch, lease = (
         commands.replace("10.0.0.5:8000", f"127.0.0.1:{back}").replace("./server", "sleep 600").splitlines()
     )

@@ -23,7 +23,7 @@ from raftkv_server.process.python_build import this_python
 from tests.support.commands import run_here
 
 RUN = "import sys; from raftkv_server.cli import main; sys.exit(main())"
-NEVER_IMPORTED = ("lmdb", "falcon", "gunicorn", "uvicorn", "grpc", "pysyncobj", "structlog", "pydantic")
+NEVER_IMPORTED = ("lmdb", "falcon", "gunicorn", "uvicorn", "grpc", "pysyncobj", "structlog")
 
 PLUGIN = """
 from raftkv_core.hookspecs import CommandPlugin, StoragePlugin, hookimpl

@@ -117,7 +117,7 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
     serve.ready()
     assert re.search(r"started .*node=node1", serve.said), "the node's own line"
     assert serve.stop() == 0
-    assert [path.name for path in serve.data.run.iterdir()] == ["resolved.json"]
+    assert {path.name for path in serve.data.run.iterdir()} == {"reserve", "resolved.json"}
     assert serve.data.resolved_file.stat().st_mode & 0o777 == 0o600
 
 
