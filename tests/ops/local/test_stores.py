@@ -295,9 +295,14 @@ def test_finalizers_may_close_the_store(tmp_path: Path) -> None:
         gc.disable()
         Owner(sys.argv[1])
         collected, measure = threading.Event(), os.statvfs  # the node watches its disk
-        os.statvfs = lambda path: (gc.collect(), collected.set(), measure(path))[-1]
+        def collect_once(path):  # if a thread were still in here at the exit, `left` would never be finalized
+            os.statvfs = measure
+            gc.collect()
+            space = measure(path)
+            collected.set()
+            return space
+        os.statvfs = collect_once
         collected.wait()
-        os.statvfs = measure
         def unfinished():
             with Client(sys.argv[1], timeout=3_600) as db:
                 try:

@@ -50,7 +50,7 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
   let oldest = await oldestRevision(prefix, signal);
   const found = [];
   let hidden = 0;
-  for (let length = limit; found.length <= limit && to > oldest && hidden < HIDDEN_MAX; ) {
+  for (let length = limit; found.length <= limit && to > oldest && hidden < HIDDEN_MAX;) {
     const from = Math.max(oldest, to - length);
     try {
       const { changes, reached } = await readStretch({ prefix }, from, to, signal);

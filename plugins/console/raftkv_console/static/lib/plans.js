@@ -51,7 +51,7 @@ async function readFolder(prefix, signal) {
 
 async function readKeys(keys, signal) {
   const versions = new Versions();
-  for (let [at, length] = [0, PART_OPERATIONS]; at < keys.length; ) {
+  for (let [at, length] = [0, PART_OPERATIONS]; at < keys.length;) {
     const reads = keys.slice(at, at + length).map((key) => ({ op: "get", key_base64: btoa(key) }));
     try {
       // biome-ignore lint/suspicious/noThenProperty: the API names this field
