@@ -10,6 +10,12 @@ from importlib import metadata
 import pytest
 
 from raftkv_client import Client
+from tools.docs.check import ROOT
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
 
 
 @pytest.mark.parametrize("version", ["0.1.12", None], ids=["previous release", "without a version file"])
@@ -29,6 +35,12 @@ def test_server_refuses_a_client_of_another_release(tmp_path, version, arguments
     )
     assert ended.returncode != 0
     assert "install the same release of both" in ended.stderr
+
+
+def test_client_wheel_includes_its_version_file():
+    """Without that file, the server would refuse the client of its own release."""
+    project = tomllib.loads((ROOT / "raftkv_client/pyproject.toml").read_text("utf-8"))
+    assert "VERSION" in project["tool"]["setuptools"]["package-data"]["raftkv_client"]
 
 
 def test_client_refuses_a_server_of_another_release(monkeypatch):
