@@ -10,6 +10,7 @@ from raftkv_transport_http_falcon.commands import COMMANDS
 
 from raftkv_server.cli.errors import ExitCode
 from tests.support.commands import run_here
+from tests.support.own_imports import RECORD_OWN_IMPORTS
 
 ARGUMENTS = {
     "get": ["a"],
@@ -54,10 +55,10 @@ def test_client_commands_import_only_the_client_and_typer() -> None:
     """No command imports plugins, engines, msgspec or rich, except `run`, which a plugin may replace."""
     names = [name for name, _load, _help in COMMANDS if name != "run"]
     words = [[name, *ARGUMENTS.get(name, []), "--url", "http://127.0.0.1:1"] for name in names]
-    code = ANY_TYPER_PROGRAM + (
+    code = (ANY_TYPER_PROGRAM + RECORD_OWN_IMPORTS) + (
         "import json, sys; before = set(sys.modules); from raftkv_server.cli import main\n"
         f"codes = [main(words) for words in {words}]\n"
-        "print(json.dumps([codes, sorted(set(sys.modules) - before)]))"
+        "print(json.dumps([codes, sorted(set(sys.modules) - before | own_imports)]))"
     )
     done = subprocess.run([sys.executable, "-c", code], input="", capture_output=True, text=True, check=True)
     codes, imported = json.loads(done.stdout)

@@ -21,6 +21,7 @@ from raftkv_server.cli.plugin import COMMANDS
 from raftkv_server.node.runtime import NodeFailed
 from raftkv_server.process.python_build import this_python
 from tests.support.commands import run_here
+from tests.support.own_imports import RECORD_OWN_IMPORTS
 
 RUN = "import sys; from raftkv_server.cli import main; sys.exit(main())"
 NEVER_IMPORTED = ("lmdb", "falcon", "gunicorn", "uvicorn", "grpc", "pysyncobj", "structlog")
@@ -212,8 +213,12 @@ def test_help_text_wraps_at_80_columns_without_truncation(words: tuple[str, ...]
 @pytest.mark.long
 def test_core_commands_do_not_import_plugin_dependencies(args: tuple[str, ...], outside: Outside) -> None:
     """Start-up time counts, and a library that is missing or broken must not matter here."""
-    code = f"{RUN.replace('sys.exit(main())', 'main()')}; print('IMPORTED', *sys.modules)"
+    run = RUN.replace("sys.exit(main())", "main()")
+    code = f"{RECORD_OWN_IMPORTS}{run}; print('OWN', *own_imports, 'IMPORTED', *sys.modules)"
     result = outside.run_apart(*args, code=code)
+    own_imports = result.stdout.rpartition("OWN")[2].partition("IMPORTED")[0].split()
+    assert "typer" in own_imports
+    assert "pydantic" not in own_imports, "only typer may import it"
     imported = result.stdout.partition("IMPORTED")[2].split()
     assert "raftkv_server.cli" in imported
     assert [name for name in imported if name in NEVER_IMPORTED] == []
