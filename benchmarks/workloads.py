@@ -79,6 +79,8 @@ PYTHON_WORK: Final = (
     PythonWork("Python: put", "put"),
     PythonWork("Python: lock and release", "lock"),
     PythonWork("Python: lock and release", "lock", 8),
+    PythonWork("Python: a new lock for every two requests", "new_lock", 2),
+    PythonWork("Python: a new lock for every two requests", "new_lock", 8),
     PythonWork("Python: from a put to its event", "event"),
     PythonWork("Python: list of 1,000 keys", "list"),
     PythonWork("Python: list of 1,000 keys with attributes", "list_typed"),

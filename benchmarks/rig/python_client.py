@@ -8,6 +8,7 @@ RaftKV's client is imported from TREE, so that each copy of the repository is me
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import statistics
@@ -36,6 +37,7 @@ class Operations:
         self._dice = Random(0)
         self._name = f"run/{time.time_ns()}"
         self._holding = threading.Lock()
+        self._lock_requests = itertools.count()
 
     async def prepare(self, operation: str) -> None:
         if len(await self._db.list_values(PREFIX)) < len(KEYS):
@@ -74,6 +76,12 @@ class Operations:
                 raise RuntimeError("two callers hold the lock")
             await asyncio.sleep(0)
             self._holding.release()
+        return time.perf_counter()
+
+    async def new_lock(self) -> float:
+        """Contend briefly for a lock that only one other request ever uses, like two workers for one job."""
+        async with self._db.lock(f"{self._name}/{next(self._lock_requests) // 2}"):
+            await asyncio.sleep(0)
         return time.perf_counter()
 
     async def event(self) -> float:
