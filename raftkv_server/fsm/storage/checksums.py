@@ -230,7 +230,10 @@ class CheckedRead(ReadTransaction):
         digest = xxh3_64_digest
         key = None
         try:
-            self._verify_neighbors(table, end if reverse else start)
+            neighbors = self._verify_neighbors(table, end if reverse else start)
+            if neighbors and not reverse and end is not None and neighbors[-1][0] >= end:
+                # The first row from `start` on is intact and beyond the range, so the range is empty.
+                return
             for key, stored in rows:
                 if stored >= _MARK and digest(key + (row := stored[_CONTENT])) == stored[_CHECKSUM]:
                     yield key, row

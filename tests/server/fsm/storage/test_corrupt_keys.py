@@ -31,6 +31,8 @@ KEYS = [
 DELETED = KEYS[10::20]
 LEASES = [0x1111_1111_1111_1100 + number for number in range(6)]
 RANGES = [(b"", None), (b"a/", b"a0"), (b"k/", b"k0"), (b"k/2", b"k/3"), (b"k/31", b"k/49"), (b"z/", b"z0")]
+RANGES += [(b"k/35", b"k/36"), (b"m/", b"m0")]
+"""The last two ranges have one key and none."""
 SMALL_BYTES = 100
 LARGE_BYTES = 9_000
 """A keys-only list does not read values of this size."""
