@@ -308,8 +308,10 @@ class Feed:
             after, self._reported_revision if subscription.is_confirmed else None, is_patient=is_patient
         )
         subscription.watches[watch] = None
-        self._queue_early_changes(watch, wanted)
-        self._hurry_for(watch)
+        if subscription.is_confirmed:
+            # For a new subscription, the node either sends the uncommitted changes or commits them.
+            self._queue_early_changes(watch, wanted)
+            self._hurry_for(watch)
         return watch
 
     def _queue_early_changes(self, watch: WatchPosition, key_range: KeyRange) -> None:

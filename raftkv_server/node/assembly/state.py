@@ -19,6 +19,7 @@ from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.corruption.failure_triage import FailureTriage
 from raftkv_server.node.fsm_adapter import BeginSnapshot
 from raftkv_server.node.plugin_errors import PluginErrorReporter
+from raftkv_server.node.reads.watch_fast_path import buffered_page
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.disk_reserves import START_RESERVE_BYTES, DiskReserves
@@ -84,6 +85,7 @@ class StateParts:
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
+        self.watched.read_buffered_page = partial(buffered_page, machine)
 
         has_start_reserve = env.log_reserve_bytes > 0 and not env.is_embedded
         start_reserve = Reserve(env.log_disk, data.run, START_RESERVE_BYTES) if has_start_reserve else None

@@ -12,15 +12,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftkv_core.values import Change, ChangesPage
+from raftkv_server.fsm.state import StateMachine
 from raftkv_server.reads.watch_feed import bytes_of
 from raftkv_server.reads.watch_range_index import KeyRange
 
-__all__ = ["ReadChange", "fast_path_pages"]
+__all__ = ["ReadChange", "buffered_page", "fast_path_pages"]
 
 CHANGES_MAX: Final = 16
 """Maximum watched changes per batch of applied entries. Larger batches skip the fast path."""
 BYTES_MAX: Final = 128 << 10
 """Maximum size of one watcher's fast-path pages per batch of applied entries."""
+SEARCHED_CHANGES_MAX: Final = 128
+"""Maximum buffered changes that are searched for those of a newly watched range."""
 
 ReadChange = Callable[[int, int], Change]
 """Returns a change that was just applied, given its revision and its number within the revision."""
@@ -50,6 +53,24 @@ def fast_path_pages(
         key_range: ChangesPage([events[index] for index in indexes], changes[-1][0])
         for key_range, indexes in indexes_by_range.items()
     }
+
+
+def buffered_page(machine: StateMachine, key_range: KeyRange, after: int) -> ChangesPage | None:
+    """Return the events of a range from revision `after` (exclusive) to the newest one, from the write buffer.
+
+    Returns None if there are none, if they are too large, or if the buffer does not hold all of these revisions.
+    """
+    if not machine.is_between_entries or after < machine.compacted:
+        return None
+    changes = machine.changed_since(after, SEARCHED_CHANGES_MAX + 1)
+    # A running commit has taken its revisions out of the buffer, and a restore skips revisions.
+    has_all_revisions = len({revision for revision, _key in changes}) == machine.revision - after
+    if len(changes) > SEARCHED_CHANGES_MAX or not has_all_revisions:
+        return None
+
+    start, end = key_range
+    indexes = [index for index, (_revision, key) in enumerate(changes) if start <= key and (end is None or key < end)]
+    return fast_path_pages(changes, {key_range: indexes}, machine.change).get(key_range) if indexes else None
 
 
 def _read_change(changes: Sequence[tuple[int, bytes]], index: int, read: ReadChange) -> Change:

@@ -35,6 +35,10 @@ MATCHES_MAX: Final = 10_000
 EXACT_CHANGES_MAX: Final = 64
 """A range that the search finds with more changes counts as changed from the first revision to the last."""
 REMOVALS_PER_STEP: Final = 500
+RECENT_REVISIONS: Final = 32
+"""How many of the newest revisions are searched for the first early page of a new subscription."""
+RECENT_RANGES_MAX: Final = 16
+"""If a process subscribes to more ranges at once, one storage commit is cheaper than a search for each range."""
 
 _logger = logging.getLogger("raftkv.node")
 
@@ -111,6 +115,8 @@ class WatchRegistry:
 
         It is not called for every change: large batches, for example, are skipped.
         """
+        self.read_buffered_page: Callable[[KeyRange, int], ChangesPage | None] = lambda _range, _after: None
+        """Returns an early page with all changes to a range above a revision, or None if there is no such page."""
 
     def raise_floor(self, revision: int) -> int:
         """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""
@@ -149,11 +155,33 @@ class WatchRegistry:
 
         if wants_progress:
             subscriber.progress_wanted_until = applied_revision
+        watcher.watching(self._visible_revision, applied_revision)
+
         has_uncommitted_changes = applied_revision > self._visible_revision
-        if has_uncommitted_changes and (begin or wants_progress):
+        if has_uncommitted_changes and (wants_progress or not self._push_recent_changes(watcher, begin)):
             # The watcher can read these changes only from storage.
             self._commit_soon()
-        watcher.watching(self._visible_revision, applied_revision)
+
+    def _push_recent_changes(self, watcher: Watcher, key_ranges: Sequence[KeyRange]) -> bool:
+        """Send a new subscriber an early page for each of its `key_ranges`, and return whether each has got one.
+
+        A watch often starts right after a write to its range, as a lock's waiter does, and then needs no commit. A
+        watch that starts before its page requests the commit itself.
+        """
+        if len(key_ranges) > RECENT_RANGES_MAX:
+            return False
+        after = max(self._visible_revision, self._applied() - RECENT_REVISIONS)
+        try:
+            for key_range in key_ranges:
+                page = self.read_buffered_page(key_range, after)
+                if page is None:
+                    return False
+                self.raise_floor(page.revision)
+                watcher.applied(key_range, after, page)
+        except Exception:
+            _logger.exception("failed to push changes to new watches; they read them from storage instead")
+            return False
+        return True
 
     def _remove_ranges(self, watcher: Watcher, subscriber: _Subscriber, key_ranges: Sequence[KeyRange]) -> None:
         for key_range in key_ranges:

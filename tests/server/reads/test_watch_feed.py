@@ -65,6 +65,7 @@ class World:
         self.is_commit_due = False
         """Storage commits only on request here, so a watch hangs if nobody asks for the commit that it needs."""
         self.watched = WatchRegistry(0, lambda: len(self.history), self._commit_soon)
+        self.watched.read_buffered_page = self._read_buffered_page
         self.link: Link | None = Link(self)
         self.feed = watch_feed.Feed(self._subscribe, self._hurry, self._check)
         self.feed.changes = self._changes
@@ -82,6 +83,10 @@ class World:
 
     def _commit_soon(self) -> None:
         self.is_commit_due = True
+
+    def _read_buffered_page(self, wanted: KeyRange, after: int) -> ChangesPage | None:
+        changes = self.between(after, len(self.history), wanted)
+        return ChangesPage(changes, len(self.history)) if changes and after >= self.compacting else None
 
     def _check(self) -> None:
         if self.link is None:
@@ -187,8 +192,36 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     monkeypatch.setattr(watch_feed, "RECENT_PAGES", 6)
     monkeypatch.setattr(early, "CHANGES_MAX", 2)
     monkeypatch.setattr(watch_registry, "LOOKUPS_MAX", 2)
+    monkeypatch.setattr(watch_registry, "RECENT_REVISIONS", 4)
     monkeypatch.setattr(watch_feed, "MATCHES_MAX", 12)
     assert sum(run_virtual(follow_all(seed)) for seed in seeds) > len(seeds)
+
+
+@pytest.mark.parametrize(("after", "needs_commit"), [(1, False), (0, True)])
+def test_new_watch_needs_a_commit_only_if_it_starts_before_the_recent_revisions(
+    monkeypatch: pytest.MonkeyPatch, after: int, *, needs_commit: bool
+) -> None:
+    """A lock's waiter starts its watch at its own write. Events of other ranges do not make it request a commit."""
+    monkeypatch.setattr(watch_registry, "RECENT_REVISIONS", 2)
+    lock, other = (b"a/", b"a0"), (b"b/", b"b0")
+
+    async def work() -> None:
+        world = World(seed=0)
+        other_pages = world.feed.follow(0, *other, heartbeat_s=3_600, is_patient=True)
+        other_page = asyncio.ensure_future(anext(other_pages))
+        await asyncio.sleep(10)
+        world.history += [Change(at, 0, key, None, None) for at, key in enumerate((b"a/0", b"a/1", b"b/0"), 1)]
+        world.watched.changed(0, world._changed_since, lambda revision, _sub: world.history[revision - 1])
+        await other_page
+
+        pages = world.feed.follow(after, *lock, heartbeat_s=3_600, is_patient=True)
+        first_page = asyncio.ensure_future(anext(pages))
+        await asyncio.sleep(10)
+        assert (world.is_commit_due, first_page.done()) == (needs_commit, not needs_commit)
+        assert needs_commit or first_page.result().changes == [world.history[1]]
+        first_page.cancel()
+
+    run_virtual(work())
 
 
 async def compact_under_watches(seed: int) -> Counter[str]:

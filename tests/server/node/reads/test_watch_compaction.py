@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -64,6 +65,21 @@ def test_watch_receives_changes_that_are_compacted_in_the_same_entry(
             await store.propose(commands.put(b"k", b"4"))
             await until(lambda: len(watch.changes) >= 3)
             assert watch.changes == [(1, b"1"), (3, last), (4, b"4")]
+            assert watch.task.cancel()
+
+    run(work())
+
+
+def test_new_watch_receives_a_recent_change_without_requesting_a_commit(run: Any, connected: Any) -> None:
+    """The node sends the change from its write buffer."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            await store.propose(commands.put(b"k", b"1"))
+            node.parts.state.watched._commit_soon = commit_soon = Mock()
+            watch = Collected(store, b"k")
+            await until(lambda: watch.changes)
+            assert (watch.changes, commit_soon.called) == ([(1, b"1")], False)
             assert watch.task.cancel()
 
     run(work())
