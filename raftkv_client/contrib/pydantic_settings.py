@@ -25,6 +25,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from pydantic import AliasPath, ValidationError
 from pydantic.fields import FieldInfo
+from pydantic_core import CoreConfig, SchemaValidator
 from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
@@ -135,7 +136,10 @@ def _hide_values_in_errors(model: type[BaseSettings]) -> None:
             if not model.model_rebuild(force=True, raise_errors=False):
                 for name, part in previous_parts.items():
                     setattr(model, name, part)
-                log.warning("validation errors of %s may leak data; set `hide_input_in_errors=True`", model.__name__)
+                if model.__pydantic_complete__:
+                    # The existing schema has those types already, so only its validator is replaced.
+                    hiding = CoreConfig(title=model.__name__, hide_input_in_errors=True)
+                    model.__pydantic_validator__ = SchemaValidator(model.__pydantic_core_schema__, hiding)
 
 
 @lru_cache(maxsize=64)

@@ -217,8 +217,8 @@ def test_startup_validation_error_hides_values(db: Client, build: Any) -> None:
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
-def test_settings_model_with_types_defined_inside_a_function_loads(db: Client) -> None:
-    """Hiding its values needs a rebuild, which cannot see the local types."""
+def test_settings_model_with_types_defined_inside_a_function_loads_and_hides_values(db: Client) -> None:
+    """The model cannot be rebuilt with `hide_input_in_errors`, because a rebuild cannot see the local types."""
 
     class Settings(settings_of(db, "shop/")):
         outer: Outer
@@ -233,6 +233,11 @@ def test_settings_model_with_types_defined_inside_a_function_loads(db: Client) -
     Settings.model_rebuild()
     db.put("shop/outer", '{"inner": {"size": 1}}')
     assert Settings().outer == Outer(Inner(size=1))
+
+    db.put("shop/outer", '{"inner": {"size": "hunter2"}}')
+    with pytest.raises(ValidationError, match=r"for Settings\nouter\.inner\.size") as raised:
+        Settings()
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
 PROJECT = """
