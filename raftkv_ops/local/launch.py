@@ -28,7 +28,6 @@ _DETACH: Final = (
 )
 """Script that spawns the server and exits, which detaches the server from the launching program."""
 _HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
-_ROOT_UID: Final = 0
 _NO_GROUP: Final = 65534
 _KILLED: Final = "it exited without a message"
 _RESTARTS_MAX: Final = 3
@@ -55,21 +54,24 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
     if not is_root_using_other_users_store:
         return False
 
-    owner_uids = {account["user"], folder.path.stat().st_uid} - {_ROOT_UID}
     owner_gids = {account["group"], *account["extra_groups"]}
-    paths = (Path(python), Path(__file__), folder.node)
+    paths = (*_follow_links(Path(python)), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
     # Not every parent is a directory, because the package may lie in a zip file.
     for directory in filter(Path.is_dir, parents):
         status = directory.stat()
-        if status.st_uid in owner_uids:
-            # Otherwise the owner could lock a directory on purpose, to make root open the store with root's rights.
+        if status.st_uid == account["user"]:
             continue
         search_permission = stat.S_IXGRP if status.st_gid in owner_gids else stat.S_IXOTH
         if not status.st_mode & search_permission:
             return True
 
     return False
+
+
+def _follow_links(path: Path) -> list[Path]:
+    """Return a file's path, and the target of each link on the way to it. A virtual environment has such a chain."""
+    return [path, *_follow_links(path.parent / path.readlink())] if path.is_symlink() else [path]
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:

@@ -147,15 +147,7 @@ class FileStore:
         self._host = self._session = self._launch = self._folder_id = None
 
     def at_exit(self) -> None:
-        """Chown the files that root created to the folder's owner.
-
-        Nothing needs closing: the log has every acknowledged write, and the server notices the end of a session.
-        """
-        if self._host is None:
-            return
-        owner = self._folder.other_owner()
-        if owner:
-            owner.restore_ownership()
+        """Do nothing: the log has every acknowledged write, and the server notices the end of a session."""
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
         """Make one attempt to open the store and connect. Return None if the caller should retry."""
@@ -180,8 +172,10 @@ class FileStore:
         if self._try_to_join_server(until):
             return
 
-        folder.create()
         python = find_python()
+        is_new = not folder.path.exists()
+        # Root keeps a new store that the owner could not serve, as in a container whose Python lies below /root.
+        folder.create(stays_with_root=is_new and (python is None or is_closed_to_owner(python, folder)))
         if self._should_run_in_process(python) and self._try_to_run_in_process():
             return
 
@@ -212,11 +206,7 @@ class FileStore:
 
         Root leaves another user's store to a server that runs as that user. Raises OSError if it must, but cannot.
         """
-        folder = self._folder
-        owner = folder.other_owner()
-        if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
-            # The owner cannot run a server, as in a container whose Python lies below /root.
-            owner = None
+        owner = self._folder.other_owner()
         if owner and python is None:
             raise OSError(
                 f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"

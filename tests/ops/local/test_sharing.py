@@ -287,22 +287,19 @@ def test_second_process_fails_on_a_missing_plugin_while_the_first_keeps_working(
 def test_server_started_by_root_runs_as_the_owner_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when root is alone. The server has none of root's groups or variables, and every file is the owner's."""
     monkeypatch.setenv("SECRET_OF_ROOT", "1")
-    folder = Path(tempfile.mkdtemp())  # pytest's own are closed to other users
-    try:
-        os.chown(folder, NOBODY, 0)
-        is_closed = launch.is_closed_to_owner(sys.executable, StoreFolder(str(folder)))
+    with tempfile.TemporaryDirectory() as parent:  # pytest's own are closed to other users
+        os.chown(parent, NOBODY, 0)
+        folder = Path(parent, "store")
+        # If this Python is in a folder that only root can read, the store stays root's.
+        owner = 0 if launch.is_closed_to_owner(sys.executable, StoreFolder(str(folder))) else NOBODY
         with client(folder) as db:
             assert db.add("count") == 1
-            if is_closed:  # this Python is in a folder that only root can read, so root opens the store itself
-                assert not (folder / "raftkv-sharing/server/lock").exists()
-            else:
+            if owner == NOBODY:
                 server = psutil.Process(server_pid(folder))
                 assert {*server.uids(), *server.gids()} == {NOBODY}
                 assert "SECRET_OF_ROOT" not in server.environ()
-                assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
-        assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
-    finally:
-        shutil.rmtree(folder)
+            assert {each.stat().st_uid for each in folder.rglob("*")} == {owner}
+        assert {each.stat().st_uid for each in folder.rglob("*")} == {owner}
 
 
 @pytest.mark.needs("root")
@@ -375,26 +372,56 @@ def test_server_runs_as_the_symlink_targets_owner_only_if_root_owns_the_symlink(
         launch_server(sys.executable, folder)
 
 
+MARKING_PLUGIN = """
+from pathlib import Path
+from raftkv_core import StoragePlugin, hookimpl
+
+Path(__file__).with_name("executed").touch()
+
+@hookimpl
+def raftkv_register_storage(register):
+    register(StoragePlugin("unused", load="unused:Engine", capabilities=lambda _: frozenset()))
+"""
+
+
 @pytest.mark.needs("root")
-def test_root_does_not_follow_a_users_symlink_when_opening_a_store_in_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("is_frozen", "remedy"),
+    [(False, f"as user {NOBODY}.*chown -R root"), (True, "run a frozen program .* as that user")],
+)
+def test_root_refuses_a_store_that_its_owner_cannot_serve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_frozen: bool, remedy: str
 ) -> None:
-    """If the owner cannot run the server, root opens the store itself, but follows none of the owner's links."""
-    (roots := tmp_path / "roots").touch()
-    (folder := tmp_path / "store").mkdir()  # pytest's own folders are closed to other users
-    (folder / "lock").symlink_to(roots)
-    os.chown(folder, NOBODY, NOBODY)
+    """If root ran the store itself, it would execute the plugin file that the owner has configured."""
+    folder = tmp_path / "store"  # pytest's own folders are closed to other users
     with client(folder) as db:
-        with pytest.raises(Unavailable, match=f"as user {NOBODY}.*chown -R root"):
+        db.add("count")
+    plugin = f"{tmp_path.name}.py"
+    (folder / "node1" / plugin).write_text(MARKING_PLUGIN)
+    (folder / "node1/raftkv.toml").write_text(
+        (folder / "node1/raftkv.toml").read_text().replace("[plugins]\n", f'[plugins]\nfiles = ["{plugin}"]\n')
+    )
+    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", folder], check=True)
+    monkeypatch.setattr(sys, "frozen", is_frozen, raising=False)
+    with client(folder) as db:
+        with pytest.raises(Unavailable, match=remedy):
             db.add("count")
-        monkeypatch.setattr(sys, "frozen", True, raising=False)
-        with pytest.raises(Unavailable, match=r"run a frozen program .* as that user"):
-            db.add("count")
-        assert not roots.read_bytes()
-        (folder / "lock").unlink()
-        monkeypatch.undo()
-        assert db.add("count") == 1
-    assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+        assert not (folder / "node1/executed").exists()
+
+        subprocess.run(["chown", "-R", "root", folder], check=True)
+        assert db.add("count") == 2
+        assert (folder / "node1/executed").exists()
+
+
+@pytest.mark.needs("root")
+def test_root_keeps_a_new_store_that_the_owner_of_its_parent_cannot_serve(tmp_path: Path) -> None:
+    """As in a container whose Python lies below /root, with a project that is mounted from the host."""
+    (project := tmp_path / "project").mkdir()  # pytest's own folders are closed to other users
+    os.chown(project, NOBODY, NOBODY)
+    for count in (1, 2):
+        with client(project / "store") as db:
+            assert db.add("count") == count
+    assert {each.stat().st_uid for each in project.rglob("*")} == {0}
 
 
 @pytest.mark.needs("root")
@@ -442,15 +469,6 @@ def test_root_preserves_user_access_in_a_world_writable_directory(tmp_path: Path
     tmp_path.chmod(0o777)
     (folder := StoreFolder(str(tmp_path))).create()
     assert folder.host.path.stat().st_uid == NOBODY
-
-
-@pytest.mark.needs("root")
-def test_store_in_a_root_only_directory_counts_as_inaccessible_to_its_owner() -> None:
-    """As after a user's store was copied into a private folder of root's."""
-    with tempfile.TemporaryDirectory() as store:
-        (folder := StoreFolder(store)).node.mkdir()
-        os.chown(folder.node, NOBODY, NOBODY)
-        assert launch.is_closed_to_owner("/usr/bin/env", folder)
 
 
 def test_copied_store_does_not_connect_to_the_originals_server(
