@@ -21,7 +21,7 @@ from contextlib import closing, nullcontext
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from inspect import isawaitable
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from pydantic import AliasPath, ValidationError
 from pydantic.fields import FieldInfo
@@ -137,9 +137,14 @@ def _hide_values_in_errors(model: type[BaseSettings]) -> None:
                 for name, part in previous_parts.items():
                     setattr(model, name, part)
                 if model.__pydantic_complete__:
-                    # The existing schema has those types already, so only its validator is replaced.
-                    hiding = CoreConfig(title=model.__name__, hide_input_in_errors=True)
-                    model.__pydantic_validator__ = SchemaValidator(model.__pydantic_core_schema__, hiding)
+                    _replace_validator(model)
+
+
+def _replace_validator(model: type[BaseSettings]) -> None:
+    """Make a validator with the model's current options from its existing schema, which has all types resolved."""
+    options = {name: value for name, value in model.model_config.items() if name in CoreConfig.__annotations__}
+    options["title"] = model.model_config.get("title") or model.__name__
+    model.__pydantic_validator__ = SchemaValidator(model.__pydantic_core_schema__, cast("CoreConfig", options))
 
 
 @lru_cache(maxsize=64)

@@ -220,7 +220,7 @@ def test_startup_validation_error_hides_values(db: Client, build: Any) -> None:
 def test_settings_model_with_types_defined_inside_a_function_loads_and_hides_values(db: Client) -> None:
     """The model cannot be rebuilt with `hide_input_in_errors`, because a rebuild cannot see the local types."""
 
-    class Settings(settings_of(db, "shop/")):
+    class Settings(settings_of(db, "shop/"), title="Shop"):
         outer: Outer
 
     class Inner(BaseModel):
@@ -235,7 +235,7 @@ def test_settings_model_with_types_defined_inside_a_function_loads_and_hides_val
     assert Settings().outer == Outer(Inner(size=1))
 
     db.put("shop/outer", '{"inner": {"size": "hunter2"}}')
-    with pytest.raises(ValidationError, match=r"for Settings\nouter\.inner\.size") as raised:
+    with pytest.raises(ValidationError, match=r"for Shop\nouter\.inner\.size") as raised:
         Settings()
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
