@@ -437,6 +437,22 @@ class Feed:
         for request in progress_requests:
             if not request.done():
                 request.set_result(applied)
+        self._queue_first_pages(key_ranges)
+
+    def _queue_first_pages(self, key_ranges: list[KeyRange]) -> None:
+        """Queue the early pages that came ahead of the confirmation of `key_ranges`, or else request one commit."""
+        needs_commit = False
+        for key_range in key_ranges:
+            watches = self._watches_of(key_range)
+            for watch in watches:
+                if len(watches) <= EARLY_WATCHES_MAX:
+                    self._queue_early_changes(watch, key_range)
+                needs_commit = needs_commit or self._may_lack_early_changes(watch)
+
+        if needs_commit:
+            # A progress request causes a single commit, whereas `_hurry` would cause commits for a whole second.
+            self._unconfirmed.append(([], []))
+            self._subscribe([], [], True)
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
         """Handle the node's report that storage has reached `revision`, and start delivering the watched changes.
@@ -464,7 +480,12 @@ class Feed:
         """Queue a page sent ahead of its storage commit, for the watches that can take it without a gap."""
         self._early_revision = page.revision
         self._early_pages.append((wanted, after, page))
-        watches = self._watches_of(wanted)
+        subscription = self._subscriptions.get(wanted)
+        if subscription is None or not subscription.is_confirmed:
+            # The page is queued when the node confirms the subscription.
+            return
+
+        watches = [*subscription.watches]
         if len(watches) > EARLY_WATCHES_MAX:
             self._hurry()
             return
@@ -485,8 +506,11 @@ class Feed:
 
         The node does not expedite commits for changes that it has already sent.
         """
-        if self._early_revision > max(watch.after, watch.queued, self._reported_revision):
+        if self._may_lack_early_changes(watch):
             self._hurry()
+
+    def _may_lack_early_changes(self, watch: WatchPosition) -> bool:
+        return self._early_revision > max(watch.after, watch.queued, self._reported_revision)
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """Fail the waiting watches and progress requests with `error`.

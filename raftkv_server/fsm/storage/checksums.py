@@ -232,7 +232,7 @@ class CheckedRead(ReadTransaction):
         try:
             neighbors = self._verify_neighbors(table, end if reverse else start)
             if neighbors and not reverse and end is not None and neighbors[-1][0] >= end:
-                # The first row from `start` on is intact and beyond the range, so the range is empty.
+                # The first key from `start` on is verified, and lies beyond the range, so the range is empty.
                 return
             for key, stored in rows:
                 if stored >= _MARK and digest(key + (row := stored[_CONTENT])) == stored[_CHECKSUM]:

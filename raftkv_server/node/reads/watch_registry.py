@@ -155,18 +155,17 @@ class WatchRegistry:
 
         if wants_progress:
             subscriber.progress_wanted_until = applied_revision
-        watcher.watching(self._visible_revision, applied_revision)
-
         has_uncommitted_changes = applied_revision > self._visible_revision
         if has_uncommitted_changes and (wants_progress or not self._push_recent_changes(watcher, begin)):
             # The watcher can read these changes only from storage.
             self._commit_soon()
+        watcher.watching(self._visible_revision, applied_revision)
 
     def _push_recent_changes(self, watcher: Watcher, key_ranges: Sequence[KeyRange]) -> bool:
-        """Send a new subscriber an early page for each of its `key_ranges`, and return whether each has got one.
+        """Send an early page for each newly watched range, and return whether each range has got one.
 
-        A watch often starts right after a write to its range, as a lock's waiter does, and then needs no commit. A
-        watch that starts before its page requests the commit itself.
+        A watch often starts right after a write to its range, as a lock's waiter does, and then needs no commit. If
+        a watch also needs older changes than the page has, its feed requests the commit.
         """
         if len(key_ranges) > RECENT_RANGES_MAX:
             return False

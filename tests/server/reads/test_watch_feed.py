@@ -201,12 +201,13 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
 def test_new_watch_needs_a_commit_only_if_it_starts_before_the_recent_revisions(
     monkeypatch: pytest.MonkeyPatch, after: int, *, needs_commit: bool
 ) -> None:
-    """A lock's waiter starts its watch at its own write. Events of other ranges do not make it request a commit."""
+    """A lock's waiter starts its watch at its own write. No new watch causes a whole second of commits."""
     monkeypatch.setattr(watch_registry, "RECENT_REVISIONS", 2)
     lock, other = (b"a/", b"a0"), (b"b/", b"b0")
 
     async def work() -> None:
         world = World(seed=0)
+        world.feed._hurry = hurry = Mock()
         other_pages = world.feed.follow(0, *other, heartbeat_s=3_600, is_patient=True)
         other_page = asyncio.ensure_future(anext(other_pages))
         await asyncio.sleep(10)
@@ -219,6 +220,7 @@ def test_new_watch_needs_a_commit_only_if_it_starts_before_the_recent_revisions(
         await asyncio.sleep(10)
         assert (world.is_commit_due, first_page.done()) == (needs_commit, not needs_commit)
         assert needs_commit or first_page.result().changes == [world.history[1]]
+        assert not hurry.called
         first_page.cancel()
 
     run_virtual(work())

@@ -60,3 +60,9 @@ def test_no_page_if_the_search_ends_inside_a_revision(node: Node, monkeypatch: p
     monkeypatch.setattr(watch_fast_path, "SEARCHED_CHANGES_MAX", 2)
     node.do(commands.txn([], [commands.op_put(b"lock/%d" % number, b"") for number in range(3, 7)]))
     assert buffered_page(node.machine, LOCK, after=4) is None
+
+
+def test_no_page_while_a_long_entry_is_paused(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The buffer may hold changes that the entry will still undo."""
+    monkeypatch.setattr(type(node.machine), "is_between_entries", False)
+    assert buffered_page(node.machine, LOCK, after=1) is None
