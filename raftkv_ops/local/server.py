@@ -230,8 +230,13 @@ class _Server:
 def _acquire_server_lock(folder: StoreFolder) -> DirectoryLock | None:
     """Acquire and return the lock that makes this process the store's only background server.
 
-    Returns None if another server responds, the store's folder is gone, or the wait times out.
+    Returns None if another server responds, the store's folder is gone, or the wait times out. Raises OSError if this
+    user cannot reach the folder.
     """
+    with suppress(FileNotFoundError, NotADirectoryError):
+        # To `exists`, an unreachable folder would look as if it were gone, and the program would try again and again.
+        folder.host.path.stat()
+
     until = time.monotonic() + _FIRST_SESSION_S
     while folder.host.path.exists() and not is_served(folder) and time.monotonic() < until:
         with suppress(DirectoryLocked):

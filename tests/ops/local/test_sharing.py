@@ -27,6 +27,7 @@ from raftkv_client import AsyncClient, Client, Unavailable
 from raftkv_core import system
 from raftkv_ops.local import launch, stores
 from raftkv_ops.local.launch import launch_server
+from raftkv_ops.local.server import _acquire_server_lock
 from raftkv_ops.local.server_connection import Listener, Purpose, dial
 from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_server.process.datadir import DirectoryLock, Layout
@@ -370,6 +371,16 @@ def test_server_runs_as_the_symlink_targets_owner_only_if_root_owns_the_symlink(
     monkeypatch.setattr(subprocess, "Popen", Mock(side_effect=OSError))
     with pytest.raises(OSError, match=f"as user {user}"):
         launch_server(sys.executable, folder)
+
+
+def test_server_fails_if_it_cannot_reach_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As when root has copied a user's store into a private directory. A silent exit would hide the cause."""
+    folder = StoreFolder(str(tmp_path))
+    with monkeypatch.context() as patched:
+        patched.setattr(Path, "stat", Mock(side_effect=PermissionError))
+        with pytest.raises(PermissionError):
+            _acquire_server_lock(folder)
+    assert _acquire_server_lock(folder) is None
 
 
 MARKING_PLUGIN = """
