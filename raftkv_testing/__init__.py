@@ -10,8 +10,6 @@ from __future__ import annotations
 import pkgutil
 import sys
 
-import raftkv_core  # noqa: F401 - installs the import hook for this package's old module paths
-
 if pytest := sys.modules.get("pytest"):
     # pytest only rewrites `assert` in modules that are registered before their import; otherwise, a failure in a
     # suite would be a bare AssertionError. Do not import pytest here: the processes that a suite starts import this

@@ -30,5 +30,3 @@ and then as needed:
     rollback_detection, clone_detection   members whose log went back; two processes of one member
     peer_status                           status of the members
 """
-
-import raftkv_core  # noqa: F401 - installs the import hook for this package's old module paths

@@ -1,5 +1,5 @@
 """RaftKV's HTTP interface: `plugin` registers it, `serving` runs it. Importing this package imports neither."""
 
-from raftkv_core import __version__  # this import also installs the hook for this package's old module paths
+from raftkv_core import __version__
 
 __all__ = ["__version__"]
