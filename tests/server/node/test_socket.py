@@ -528,6 +528,8 @@ def test_watch_that_is_replaying_history_resumes_after_a_node_restart(
         async with start_node():
             store = await worker.connect(layout.resolved_file)
             await store.propose(commands.put(b"a", b"1"))
+            # Once the change is committed, a watch can get it only by reading.
+            await store.progress()
             feed, failed = store._client.feed, []
 
             async def fail(*_arguments: Any, **_options: Any) -> None:
