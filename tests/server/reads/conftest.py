@@ -9,5 +9,6 @@ from tests.server.node.conftest import (  # noqa: F401 - fixtures
     start_node,
     storage,
     tape,
+    timekeeper_off,
     virtual,
 )

@@ -75,6 +75,9 @@ def test_new_watch_receives_a_recent_change_without_requesting_a_commit(run: Any
 
     async def work() -> None:
         async with connected() as (node, store):
+            # A commit that is running takes its changes out of the buffer, so none may start by itself.
+            node.parts.state.committer._delay_s = 3_600
+            await store.get_many([])  # waits for a commit
             await store.propose(commands.put(b"k", b"1"))
             node.parts.state.watched._commit_soon = commit_soon = Mock()
             watch = Collected(store, b"k")
