@@ -314,17 +314,19 @@ class Feed:
             self._hurry_for(watch)
         return watch
 
-    def _queue_early_changes(self, watch: WatchPosition, key_range: KeyRange) -> None:
+    def _queue_early_changes(self, watch: WatchPosition, key_range: KeyRange) -> int:
         """Queue, as one page, the uncommitted changes in `key_range` that `watch` lacks, up to the first gap.
 
         The node sends such changes ahead of their storage commit, and the feed keeps the newest. Without them, a
         watch of a busy range that once fell back to reading storage would always stay behind.
+
+        Returns the revision up to which the watch then lacks no change.
         """
         # The watch has every change up to this revision, either sent to its client or waiting in its queue.
         complete_until = max(watch.after, watch.queued)
         if complete_until >= self._early_revision or not watch.is_live:
             # Either the watch has all those changes, or it is still catching up from storage.
-            return
+            return complete_until
         changes: list[Change] = []
         # Each kept page has the changes to one key range in the revisions (`page_after`, `page.revision`].
         for page_range, page_after, page in self._early_pages:
@@ -334,6 +336,7 @@ class Feed:
                 complete_until = page.revision
         if changes:
             self._queue(watch, ChangesPage(changes, complete_until))
+        return complete_until
 
     def _remove_watch(self, watch: WatchPosition, wanted: KeyRange) -> None:
         watch.close()
@@ -445,9 +448,10 @@ class Feed:
         for key_range in key_ranges:
             watches = self._watches_of(key_range)
             for watch in watches:
-                if len(watches) <= EARLY_WATCHES_MAX:
-                    self._queue_early_changes(watch, key_range)
-                needs_commit = needs_commit or self._may_lack_early_changes(watch)
+                takes_early_pages = len(watches) <= EARLY_WATCHES_MAX
+                complete_until = self._queue_early_changes(watch, key_range) if takes_early_pages else watch.after
+                if self._early_revision > max(complete_until, self._reported_revision):
+                    needs_commit = True
 
         if needs_commit:
             # A progress request causes a single commit, whereas `_hurry` would cause commits for a whole second.
@@ -506,11 +510,8 @@ class Feed:
 
         The node does not expedite commits for changes that it has already sent.
         """
-        if self._may_lack_early_changes(watch):
+        if self._early_revision > max(watch.after, watch.queued, self._reported_revision):
             self._hurry()
-
-    def _may_lack_early_changes(self, watch: WatchPosition) -> bool:
-        return self._early_revision > max(watch.after, watch.queued, self._reported_revision)
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """Fail the waiting watches and progress requests with `error`.

@@ -226,6 +226,24 @@ def test_new_watch_needs_a_commit_only_if_it_starts_before_the_recent_revisions(
     run_virtual(work())
 
 
+def test_new_watch_needs_no_commit_if_only_other_keys_have_changed_since_its_start() -> None:
+    """The watch still gets its next event ahead of the commit."""
+
+    async def work() -> None:
+        world = World(seed=0)
+        world.history += [Change(1, 0, b"a/0", None, None), Change(2, 0, b"b/0", None, None)]
+        pages = world.feed.follow(1, b"a/", b"a0", heartbeat_s=3_600, is_patient=True)
+        first_page = asyncio.ensure_future(anext(pages))
+        await asyncio.sleep(10)
+        world.history.append(Change(3, 0, b"a/1", None, None))
+        world.watched.changed(2, world._changed_since, lambda revision, _sub: world.history[revision - 1])
+        assert (await first_page).changes == [world.history[2]]
+        await asyncio.sleep(10)
+        assert not world.is_commit_due
+
+    run_virtual(work())
+
+
 async def compact_under_watches(seed: int) -> Counter[str]:
     """Compact at or near the newest revision while watches run, and ask for progress. Count how the watches fared."""
     world, fates = World(seed), Counter[str]()
