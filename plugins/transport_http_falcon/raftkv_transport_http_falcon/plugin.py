@@ -214,8 +214,8 @@ def raftkv_register_middleware(register: Register) -> None:
             "raftkv_transport_http_falcon.serving.tracing:Tracing",
             summary="a span for each HTTP request, configured by the OTEL_* variables",
             requires={
-                "opentelemetry.sdk": "opentelemetry-sdk>=1.39",
-                "opentelemetry.exporter": "opentelemetry-exporter-otlp-proto-http>=1.39",
+                "opentelemetry.sdk": "opentelemetry-sdk>=1.43",
+                "opentelemetry.exporter": "opentelemetry-exporter-otlp-proto-http>=1.43",
             },
         )
     )
