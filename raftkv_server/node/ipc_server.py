@@ -298,6 +298,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._held_revision: int | None = None
         """The revision of the newest report of changes that waits until the worker reads again."""
         self._held_spans = RevisionSpans()
+        self._dropped_revision = 0
+        """The revision of the newest early page that was not sent because of backpressure."""
         self._requests_in_flight = 0
         self._call_tasks: dict[int, asyncio.Task[None]] = {}
         self._streams: dict[int, _FlowControlWindow] = {}
@@ -371,6 +373,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.push_revision()
         if self.writable:
             self._send_held_changes()
+            # The worker's watches can read the dropped events only once storage has committed them.
+            self._services.notifier.on_awaited(self._dropped_revision)
 
     def refuse(self, reason: str) -> None:
         self._services.logger.warning("closed a connection to the node socket", reason=reason)
@@ -518,10 +522,12 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Send the worker the watch events of the range `wanted` after revision `after`, ahead of the storage commit.
 
-        Under backpressure the events are dropped, and the worker waits for the next commit.
+        Under backpressure the events are dropped, and a commit is requested as soon as the worker reads again.
         """
         if self.writable:
             self.send(Applied(wanted, after, page))
+        else:
+            self._dropped_revision = page.revision
 
     def _call(self, message: Call) -> None:
         if self._admit(message.id):

@@ -761,6 +761,27 @@ def test_stalled_worker_receives_only_the_newest_node_update(run: Run, connected
     run(work())
 
 
+def test_event_dropped_under_backpressure_does_not_wait_for_a_lazy_commit(run: Run, connected: Any) -> None:
+    """The watch gets the event as soon as its worker reads again."""
+
+    async def work() -> None:
+        async with connected() as (node, store), aclosing(store.watch(0, heartbeat_s=3_600.0)) as pages:
+            state = node.parts.state
+            first_page = asyncio.ensure_future(anext(pages))
+            await until(lambda: state.watched.ranges)
+            state.committer._delay_s = 3_600.0
+            await state.committer.visible(node.parts.machine.applied.index)
+
+            [connection] = node.parts.server.connections
+            connection.pause_writing()
+            await node.store.propose(commands.put(b"a", b"1"))
+            connection.resume_writing()
+            page = await asyncio.wait_for(first_page, 30.0)
+            assert [change.key for change in page.changes] == [b"a"]
+
+    run(work())
+
+
 def test_node_fault_fails_pending_requests_at_once(
     run: Run, start_node: Any, layout: Layout, monkeypatch: Any
 ) -> None:

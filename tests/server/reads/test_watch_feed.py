@@ -201,7 +201,7 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
 def test_new_watch_needs_a_commit_only_if_it_starts_before_the_recent_revisions(
     monkeypatch: pytest.MonkeyPatch, after: int, *, needs_commit: bool
 ) -> None:
-    """A lock's waiter starts its watch at its own write. No new watch causes a whole second of commits."""
+    """A lock's waiter starts its watch at its own write. A new subscription causes one commit at most."""
     monkeypatch.setattr(watch_registry, "RECENT_REVISIONS", 2)
     lock, other = (b"a/", b"a0"), (b"b/", b"b0")
 
@@ -240,6 +240,25 @@ def test_new_watch_needs_no_commit_if_only_other_keys_have_changed_since_its_sta
         assert (await first_page).changes == [world.history[2]]
         await asyncio.sleep(10)
         assert not world.is_commit_due
+
+    run_virtual(work())
+
+
+def test_new_range_with_too_many_watches_for_early_pages_gets_a_commit() -> None:
+    """Such watches read only from storage, so they would otherwise wait for a lazy commit."""
+
+    async def work() -> None:
+        world = World(seed=0)
+        world.history.append(Change(1, 0, b"a/0", None, None))
+        watches = [
+            world.feed.follow(0, b"a/", b"a0", heartbeat_s=3_600, is_patient=True)
+            for _ in range(watch_feed.EARLY_WATCHES_MAX + 1)
+        ]
+        commits = asyncio.ensure_future(world.commit())
+        first_pages = await asyncio.wait_for(asyncio.gather(*map(anext, watches)), 60)
+        assert [page.changes for page in first_pages] == [world.history] * len(watches)
+        assert world.shown == 1
+        commits.cancel()
 
     run_virtual(work())
 
