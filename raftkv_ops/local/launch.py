@@ -141,8 +141,9 @@ def _launch_error(reason: object, python: str, folder: StoreFolder, account: dic
         return OSError(f"cannot start its server: {reason}{advice}")
     return OSError(
         f"cannot start its server as user {account['user']}, who owns it: {reason}. That user must be able to "
-        f"run {python} and to reach the folder. If only root uses the store, check that you trust the plugin files "
-        f"in its node1/raftkv.toml, and run `chown -R root {shlex.quote(str(folder.path))}`"
+        f"run {python} and to reach the folder. If only root uses the store, check that you trust any plugin files "
+        "that it names in node1/raftkv.toml, if that exists, and run "
+        f"`chown -R root {shlex.quote(str(folder.path))}`"
     )
 
 

@@ -233,9 +233,13 @@ def _acquire_server_lock(folder: StoreFolder) -> DirectoryLock | None:
     Returns None if another server responds, the store's folder is gone, or the wait times out. Raises OSError if this
     user cannot reach the folder.
     """
-    with suppress(FileNotFoundError, NotADirectoryError):
+    try:
         # To `exists`, an unreachable folder would look as if it were gone, and the program would try again and again.
         folder.host.path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except PermissionError as error:
+        raise PermissionError(f"cannot reach {folder.path}; let this user enter it and all its parents") from error
 
     until = time.monotonic() + _FIRST_SESSION_S
     while folder.host.path.exists() and not is_served(folder) and time.monotonic() < until:

@@ -378,7 +378,7 @@ def test_server_fails_if_it_cannot_reach_the_store(tmp_path: Path, monkeypatch: 
     folder = StoreFolder(str(tmp_path))
     with monkeypatch.context() as patched:
         patched.setattr(Path, "stat", Mock(side_effect=PermissionError))
-        with pytest.raises(PermissionError):
+        with pytest.raises(PermissionError, match="enter it and all its parents"):
             _acquire_server_lock(folder)
     assert _acquire_server_lock(folder) is None
 
