@@ -165,14 +165,26 @@ def resize(lab: Lab) -> None:
     assert pods(lab)["store-0"] == first
 
 
-def lost_volume(lab: Lab) -> None:
+@contextmanager
+def replacing_a_member(lab: Lab) -> Iterator[None]:
+    """After the block, the pod store-1 joins as a new member, and its former member is removed."""
     old = status(lab, "store-1")["node_id"]
-    follow(lab, "When volumes are lost")
+    yield
     check(lab)
-    lab.run("kubectl exec store-1 -- test -e /data/old/node/identity.json")
-    lab.run("kubectl exec store-1 -- rm -r /data/old")
     logs = lab.run("for n in 0 2; do kubectl exec store-$n -- cat /data/audit.jsonl; done")
     assert any(old in line for line in logs.splitlines() if "remove_member" in line)
+
+
+def lost_volume(lab: Lab) -> None:
+    with replacing_a_member(lab):
+        lose_volume(lab, "store-1")
+
+
+def data_moved_aside(lab: Lab) -> None:
+    with replacing_a_member(lab):
+        follow(lab, "When volumes are lost")
+    lab.run("kubectl exec store-1 -- test -e /data/old/node/identity.json")
+    lab.run("kubectl exec store-1 -- rm -r /data/old")
 
 
 def rollout_with_a_pod_down(lab: Lab) -> None:
@@ -203,7 +215,7 @@ def test_cluster_stays_available_through_upgrades_resizes_and_failures(site: Lab
     """A writer sees no failure and keeps its lock, and after each step the doctor is content."""
     assert "nothing needs action" in follow(site, "Kubernetes")
     with writing(site):
-        for step in (upgrade, bad_image, bad_options, resize, lost_volume, rollout_with_a_pod_down, renewal):
+        for step in (upgrade, bad_image, bad_options, resize, data_moved_aside, rollout_with_a_pod_down, renewal):
             print(step.__name__, flush=True)
             step(site)
             check(site)
