@@ -117,7 +117,7 @@ MACHINE: Mapping[str, Need] = {
     "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
     "chromium": Need("needs Chromium", lambda: shutil.which("chromium") is not None),
     "conda": Need("needs micromamba, mamba or conda", lambda: find_conda(os.environ) is not None),
-    "wine": Need("needs Wine", lambda: all(map(shutil.which, ("wine", "wineserver")))),
+    "wine": Need("needs Wine and GNU ld", lambda: all(map(shutil.which, ("wine", "wineserver", "ld")))),
     "npm": Need("needs Node.js and npm", lambda: shutil.which("npm") is not None),
     "nginx": Need("needs nginx and jq", lambda: all(map(shutil.which, ("nginx", "jq")))),
     "nft": Need("needs nftables", lambda: shutil.which("nft") is not None),

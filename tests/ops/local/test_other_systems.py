@@ -20,6 +20,11 @@ ROOT = HERE.parents[2]
 VERSION = "3.12"
 WITHOUT = "mscoree,mshtml,wbemprox,winedbg.exe="
 """Parts of Wine: two would ask for downloads, WMI crashes under `platform.uname`, and its debugger would wait."""
+RANDOM_BYTES_LIBRARY = """LIBRARY bcryptprimitives.dll
+EXPORTS
+ProcessPrng = advapi32.SystemFunction036
+"""
+"""Defines a Windows library that Wine 8 lacks. Modules in Rust need it, such as pydantic's, which typer imports."""
 
 
 def run(*words: object, folder: Path = ROOT, **environ: str) -> str:
@@ -40,6 +45,12 @@ def install(platform: str, target: Path, *what: object) -> None:
         *("--constraint", f"constraints/py{VERSION}.txt", *what),
         UV_SYSTEM_CERTS="1",
     )
+
+
+def build_random_bytes_library(folder: Path) -> None:
+    """The library has no code: it forwards its one function to an older one that Wine has."""
+    (folder / "exports.def").write_text(RANDOM_BYTES_LIBRARY)
+    run("ld", "-m", "i386pep", "--shared", "--entry", "0", "-o", "bcryptprimitives.dll", "exports.def", folder=folder)
 
 
 def run_tests(folder: Path, *python: object, **environ: str) -> str:
@@ -64,6 +75,7 @@ def test_package_works_on_windows(tmp_path: Path) -> None:
     shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "bin", "build", "data", "tests", "*.egg-info"))
     run(sys.executable, "-m", "build", "--wheel", "--no-isolation", folder=clone)
     install("windows", python / "Lib/site-packages", *clone.glob("dist/*.whl"), "pytest")
+    build_random_bytes_library(python)
     wine = {"WINEPREFIX": str(tmp_path / "wine"), "WINEDEBUG": "-all", "WINEDLLOVERRIDES": WITHOUT}
     try:
         assert "platform win32" in run_tests(
