@@ -14,8 +14,8 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// three starts three sidecars in separate processes, which can be suspended and killed. If `patient`, they have
-// longer election timeouts.
+// three starts three sidecars in separate processes, which can be suspended and killed, and waits until each knows
+// the members. If `patient`, they have longer election timeouts.
 func three(t *testing.T, patient bool) ([]*life, []*testnode.Node) {
 	t.Helper()
 	var lives []*life
@@ -48,6 +48,10 @@ func three(t *testing.T, patient bool) ([]*life, []*testnode.Node) {
 	for i, l := range lives {
 		l.start(nodes[i])
 	}
+	// Only the first sidecar has bootstrapped. The others cannot campaign until it has sent them the membership.
+	for _, l := range lives {
+		waitUntil(t, func() bool { return len(l.status().GetMembership().GetMembers()) == len(members) })
+	}
 	return lives, nodes
 }
 
@@ -60,6 +64,9 @@ func leads(t *testing.T, lives []*life) *life {
 				return l
 			}
 		}
+	}
+	for _, l := range lives {
+		t.Logf("%s reports %v, and has logged:\n%s", l.line["node_id"], l.status(), l.said())
 	}
 	t.Fatal("nobody leads")
 	return nil

@@ -188,6 +188,10 @@ func begin(t *testing.T, count int, change func(*config.Config)) *cluster {
 	for _, m := range c.members {
 		m.start()
 	}
+	// Only the first member has bootstrapped. The others cannot campaign until it has sent them the membership.
+	for _, m := range c.members {
+		waitFor(t, "the membership", func() bool { return len(m.engine.Status().GetMembership().GetMembers()) == count })
+	}
 	c.leader()
 	return c
 }
