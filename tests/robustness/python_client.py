@@ -31,7 +31,7 @@ def add_new_members(db: Client, nodes: Mapping[str, Deployment]) -> None:
     known = db._operations.nodes
     for url in {_url(node) for node in nodes.values()} - {node.url for node in known.all}:
         known.all.append(known._parse_node(url))
-        known._read_token()  # which also gives the node its Host header
+        known._update_headers()  # which also gives the node its Host header
 
 
 def reaching(nodes: Mapping[str, Deployment]) -> AbstractContextManager[object]:
