@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from typing import Final
 
 __all__ = ["advice_for", "describe_with_advice"]
@@ -42,6 +43,12 @@ def advice_for(error: BaseException) -> str | None:
     """Return the remedy for the system's error behind `error`, or None if there is none or it is unknown."""
     cause: BaseException | None = error
     while cause is not None:
+        if isinstance(cause, FileExistsError) and _is_broken_link(cause.filename):
+            # To move the link away would hide the data behind it, and an empty store would open.
+            return (
+                f"the target of the link {cause.filename} is missing or inaccessible to this user; "
+                "mount or restore it, and let this user enter it and all its parents"
+            )
         # LMDB's errors have their number in `code`.
         number = getattr(cause, "errno", None) or getattr(cause, "code", None)
         if number in _ADVICE:
@@ -50,6 +57,10 @@ def advice_for(error: BaseException) -> str | None:
             return _ALLOW_THREADS
         cause = cause.__cause__
     return None
+
+
+def _is_broken_link(path: str | None) -> bool:
+    return path is not None and os.path.islink(path) and not os.path.exists(path)  # noqa: PTH110, PTH114 - never raise
 
 
 def describe_with_advice(error: BaseException) -> str:

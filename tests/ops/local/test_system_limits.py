@@ -54,6 +54,24 @@ def test_advice_fits_a_bad_path(tmp_path):
     assert "shorter path" in error_of_opening(f"file:{tmp_path}/{'x' * 300}")
 
 
+@pytest.mark.parametrize("name", ["data", "data/storage"])
+def test_link_to_an_unmounted_disk_is_named_and_works_once_the_disk_is_back(tmp_path, name):
+    """A user who was told to move the link away would get an empty store."""
+    url, link = f"file:{tmp_path}/store", tmp_path / "store/node1" / name
+    with Client(url, timeout=DEADLINE_S) as db:
+        db.put("a", "1")
+    link.rename(tmp_path / "unmounted")
+    link.symlink_to(tmp_path / "disk")
+
+    message = error_of_opening(url)
+    assert f"the target of the link {link} is missing" in message
+    assert "move it" not in message
+
+    (tmp_path / "unmounted").rename(tmp_path / "disk")
+    with Client(url, timeout=DEADLINE_S) as db:
+        assert db.get("a").value == b"1"
+
+
 def test_refused_thread_is_reported_with_its_limit(tmp_path, monkeypatch):
     """The caller gets `Unavailable`, as for any other store that cannot be opened."""
 
