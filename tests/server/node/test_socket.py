@@ -775,6 +775,7 @@ def test_event_dropped_under_backpressure_does_not_wait_for_a_lazy_commit(run: R
             [connection] = node.parts.server.connections
             connection.pause_writing()
             await node.store.propose(commands.put(b"a", b"1"))
+            assert state.committer._requested is None, "a stalled worker must cause no commit"
             connection.resume_writing()
             page = await asyncio.wait_for(first_page, 30.0)
             assert [change.key for change in page.changes] == [b"a"]
