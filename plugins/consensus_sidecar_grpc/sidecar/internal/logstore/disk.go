@@ -3,9 +3,7 @@ package logstore
 import (
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
-	"syscall"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft-wal/fs"
@@ -19,21 +17,6 @@ func OpenDisk(directory string, segmentBytes int, logger hclog.Logger) (Disk, er
 		err = fmt.Errorf("the log in %s cannot be opened: %w", filepath.Clean(directory), err)
 	}
 	return opened, err
-}
-
-// DiskUsage returns the number of segment files in a log's directory, and the free space of its file system.
-func DiskUsage(directory string) (segments int, freeBytes uint64, err error) {
-	var disk syscall.Statfs_t
-	if err := syscall.Statfs(directory, &disk); err != nil {
-		return 0, 0, err
-	}
-	files, err := os.ReadDir(directory)
-	for _, file := range files {
-		if filepath.Ext(file.Name()) == ".wal" {
-			segments++
-		}
-	}
-	return segments, disk.Bavail * uint64(disk.Bsize), err
 }
 
 // syncedOnOpen syncs the newest segment and its name when the log is opened. A process that was killed may have left
