@@ -91,6 +91,27 @@ def test_process_that_makes_progress_is_not_killed(rig):
     assert rig.checks_until_kill(computed_s=1.0, moved_bytes=100) == TIMEOUT_S + 1
 
 
+@pytest.mark.parametrize(("computed_s", "is_killed"), [(0.0, True), (0.01, False)])
+def test_memory_growth_is_progress_only_if_the_process_runs(rig, computed_s, is_killed):
+    """A process grows as it reads a mapped file. But the kernel also enlarges a stopped one, to form huge pages."""
+    rig.start()
+    killed = []
+    for count in range(1, TIMEOUT_S + 2):
+        rig.now += 1.0
+        rig.activity = Activity(False, count * computed_s, 0, resident_bytes=count * PROGRESS_BYTES)
+        rig.table.beat()
+        killed += rig.watchdog.check(rig.now, rig.children)
+    assert bool(killed) == is_killed
+
+
+def test_touching_new_memory_shows_as_page_faults(rig):
+    """The watchdog needs them to recognize a load that takes almost no CPU time."""
+    rig.start()
+    before = read_activity(rig.child.pid)
+    rig.tell("loaded = b'x' * (64 << 20)")
+    assert read_activity(rig.child.pid).page_faults > before.page_faults
+
+
 def test_cpu_starvation_and_suspension_are_not_hangs(rig):
     """Neither waiting for a processor nor a pause of the whole machine brings a process near its timeout."""
     rig.start()
@@ -181,7 +202,8 @@ def test_busy_looping_worker_is_killed_despite_io(rig):
 def test_reloading_a_store_counts_as_progress(rig):
     """Loading counts as progress, also while the process has less memory than before."""
     sizes = iter([1 << 30, *range(0, 1 << 30, PROGRESS_BYTES)])
-    rig.watchdog = Watchdog(rig.table, lambda *_, **__: None, lambda _: Activity(False, 0.0, 0, next(sizes)))
+    loading = (Activity(False, 0.0, 0, size, page_faults) for page_faults, size in enumerate(sizes))
+    rig.watchdog = Watchdog(rig.table, lambda *_, **__: None, lambda _: next(loading))
     rig.start()
     assert rig.checks_until_kill() is None
 
